@@ -38,6 +38,7 @@ pub use apply::{
 };
 pub use backoff::Backoff;
 pub use objects::{
+    PayloadId,
     cidr::{Cidr, CidrError},
     durations::exact_duration,
     error_text::{chain_text, connection_error_text},

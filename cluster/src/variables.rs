@@ -11,7 +11,7 @@ use waxseal_secrets::{
 };
 
 use crate::{
-    Refusal, State, VARIABLES_LEVEL,
+    PayloadId, Refusal, State, VARIABLES_LEVEL,
     access::Scope,
     held_version,
     objects::{
@@ -136,7 +136,7 @@ impl State {
             let id = &variable.secret.secret_id;
             if !is_known
                 && (self.secret(id)).is_some_and(|it| scope.sees::<Secret>(self, it))
-                && !self.is_template(Kind::Secret, id)
+                && !self.is_template(PayloadId::secret(id))
                 && let Some(data) = self.secret_payload(id)
             {
                 variable.check(&data).map_err(Refusal::invalid)?;
@@ -150,11 +150,11 @@ impl State {
     pub(crate) fn check_variable_data(&self, id: &str, data: &[u8]) -> Result<(), Refusal> {
         let error = value(data)
             .err()
-            .filter(|_| !self.is_template(Kind::Secret, id));
+            .filter(|_| !self.is_template(PayloadId::secret(id)));
         let Some(error) = error else {
             return Ok(());
         };
-        let users: BTreeSet<&str> = self.services_using(Kind::Secret, id).collect();
+        let users: BTreeSet<&str> = self.services_using(PayloadId::secret(id)).collect();
         for spec in users
             .into_iter()
             .filter_map(|it| self.service(it)?.spec.as_ref())
@@ -180,8 +180,8 @@ impl State {
 
     /// Returns true if a task needs a new process to get the current value of a variable.
     pub fn has_outdated_variable(&self, task: &Task) -> bool {
-        self.has_variable_from(task, |kind, id| {
-            held_version(task, id) != self.current_version(kind, id)
+        self.has_variable_from(task, |object| {
+            held_version(task, object.id) != self.current_version(object)
         })
     }
 
@@ -189,20 +189,23 @@ impl State {
     /// its variables. A node can start a task at any time after the assignment.
     pub(crate) fn changes_variable(&self, task: &Task, versions: &[ObjectVersion]) -> bool {
         observed_state(task) >= TaskState::Assigned
-            && self.has_variable_from(task, |_, id| {
-                held_version(task, id) != version_in(versions, id)
+            && self.has_variable_from(task, |object| {
+                held_version(task, object.id) != version_in(versions, object.id)
             })
     }
 
     /// Returns true if one of a task's variables depends on a secret or config that `is_selected`
     /// accepts. A template can read any of the task's secrets and configs.
-    fn has_variable_from(&self, task: &Task, is_selected: impl Fn(Kind, &str) -> bool) -> bool {
+    fn has_variable_from(&self, task: &Task, is_selected: impl Fn(PayloadId<'_>) -> bool) -> bool {
         let variables = of_task(task).unwrap_or_default();
         let mut ids = variables.iter().map(|it| it.secret.secret_id.as_str());
-        if ids.clone().any(|id| self.is_template(Kind::Secret, id)) {
-            objects_of(task).any(|(kind, id)| is_selected(kind, id))
+        if ids
+            .clone()
+            .any(|id| self.is_template(PayloadId::secret(id)))
+        {
+            objects_of(task).any(is_selected)
         } else {
-            ids.any(|id| is_selected(Kind::Secret, id))
+            ids.any(|id| is_selected(PayloadId::secret(id)))
         }
     }
 }

@@ -8,7 +8,7 @@ use waxseal_api_types::{
     findings::{Finding, Severity, Subject},
 };
 use waxseal_cluster::{
-    State, counted, date_time, held_version, is_final, node_name,
+    PayloadId, State, counted, date_time, held_version, is_final, node_name,
     objects::{Config, ReadState, RefreshReport, Secret, Task, VersionHistory},
     plan::{DeliveryState, delivery_state},
     secret_name, shell_word,
@@ -35,8 +35,8 @@ struct Versioned<'a> {
 }
 
 pub(super) fn check(inputs: &Inputs, state: &State, findings: &mut Vec<Finding>) {
-    for (kind, id) in state.versioned() {
-        if let Some(object) = Versioned::find(inputs, state, kind, id) {
+    for id in state.versioned() {
+        if let Some(object) = Versioned::find(inputs, state, id) {
             let found = [
                 object.rejected(),
                 object.rolled_back(state),
@@ -45,7 +45,8 @@ pub(super) fn check(inputs: &Inputs, state: &State, findings: &mut Vec<Finding>)
                 object.unread(inputs, state),
             ];
             let found = found.into_iter().flatten();
-            findings.extend(found.map(|it| it.about(subject(kind.as_str(), id, object.name))));
+            findings
+                .extend(found.map(|it| it.about(subject(id.kind.as_str(), id.id, object.name))));
         }
     }
     newer_data(state, findings);
@@ -56,18 +57,18 @@ pub(super) fn check(inputs: &Inputs, state: &State, findings: &mut Vec<Finding>)
 }
 
 impl<'a> Versioned<'a> {
-    fn find(inputs: &Inputs, state: &'a State, kind: Kind, id: &'a str) -> Option<Versioned<'a>> {
+    fn find(inputs: &Inputs, state: &'a State, object: PayloadId<'a>) -> Option<Versioned<'a>> {
         let scope = inputs.scope();
-        let is_visible = match kind {
-            Kind::Secret => scope.sees::<Secret>(state, state.secret(id)?),
-            Kind::Config => scope.sees::<Config>(state, state.config(id)?),
+        let is_visible = match object.kind {
+            Kind::Secret => scope.sees::<Secret>(state, state.secret(object.id)?),
+            Kind::Config => scope.sees::<Config>(state, state.config(object.id)?),
         };
-        let tasks = state.tasks_with(kind, id).map(|it| &**it);
+        let tasks = state.tasks_with(object).map(|it| &**it);
         Some(Versioned {
-            kind,
-            id,
-            name: &state.payload_annotations(kind, id)?.name,
-            history: state.history(kind, id).filter(|_| is_visible)?,
+            kind: object.kind,
+            id: object.id,
+            name: &state.payload_annotations(object)?.name,
+            history: state.history(object).filter(|_| is_visible)?,
             tasks: tasks.filter(|it| scope.sees::<Task>(state, it)).collect(),
         })
     }
@@ -110,7 +111,7 @@ impl<'a> Versioned<'a> {
     fn invalid_value(&self, state: &State) -> Option<Finding> {
         let task = self.tasks.iter().find(|task| {
             held_version(task, self.id) < self.history.valid_from
-                && !delivery_state(state, task, self.kind, self.id).is_pending()
+                && !delivery_state(state, task, PayloadId::new(self.kind, self.id)).is_pending()
         })?;
         let text = format!(
             "task {} keeps a value that its store has invalidated",
@@ -148,7 +149,7 @@ impl<'a> Versioned<'a> {
         let (mut blocked, mut pending, mut pinned) = (0, 0, 0);
         let outdated = self.tasks.iter();
         for task in outdated.filter(|it| held_version(it, self.id) != self.history.present) {
-            match delivery_state(state, task, self.kind, self.id) {
+            match delivery_state(state, task, PayloadId::new(self.kind, self.id)) {
                 Unable | Paused | UpdatePaused | NodePaused => blocked += 1,
                 InPlace if order_problem(task).is_some() => blocked += 1,
                 InPlace | Replaced | Waiting => pending += 1,
@@ -199,12 +200,13 @@ fn newer_data(state: &State, findings: &mut Vec<Finding>) {
     let live = state.tasks().filter(|task| !is_final(task));
     let blockers = live.flat_map(|task| state.overwrite_blockers(task));
     let newer = blockers.filter(|(.., blocker)| *blocker == OverwriteBlocker::Newer);
-    let objects: BTreeSet<_> = newer.map(|(kind, id, _)| (kind, id)).collect();
-    findings.extend(objects.into_iter().filter_map(|(kind, id)| {
-        let name = &state.payload_annotations(kind, id)?.name;
+    let objects: BTreeSet<_> = newer.map(|(object, _)| object).collect();
+    findings.extend(objects.into_iter().filter_map(|object| {
+        let name = &state.payload_annotations(object)?.name;
         let text = "a task holds newer data than the managers and will lose it when it restarts";
-        let found = finding(Code::TaskHasNewerData, text).inspect(&[kind.as_str(), "ps", name]);
-        Some(found.about(subject(kind.as_str(), id, name)))
+        let found =
+            finding(Code::TaskHasNewerData, text).inspect(&[object.kind.as_str(), "ps", name]);
+        Some(found.about(subject(object.kind.as_str(), object.id, name)))
     }));
 }
 

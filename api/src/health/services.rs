@@ -183,10 +183,11 @@ fn with_fix(found: Finding, state: &State, service: &Service, cause: ShortfallCa
 
 /// Returns the secret or config whose current version the task has, if that version was rejected.
 fn rejected_value<'a>(state: &'a State, task: &'a Task) -> Option<(Kind, &'a str)> {
-    objects_of(task).find_map(|(kind, id)| {
-        let current = state.history(kind, id)?.current()?;
-        let name = state.payload_annotations(kind, id)?.name.as_str();
-        (current.is_rejected() && held_version(task, id) == current.number).then_some((kind, name))
+    objects_of(task).find_map(|object| {
+        let current = state.history(object)?.current()?;
+        let name = state.payload_annotations(object)?.name.as_str();
+        (current.is_rejected() && held_version(task, object.id) == current.number)
+            .then_some((object.kind, name))
     })
 }
 

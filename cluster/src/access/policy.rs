@@ -6,7 +6,7 @@
 use waxseal_secrets::{Kind, check_name};
 
 use crate::{
-    Refusal, State,
+    PayloadId, Refusal, State,
     access::{
         check_stack_name,
         confinement::{Allow, Check, Rules, quoted},
@@ -71,11 +71,11 @@ impl State {
     /// Returns the policy to start from when an administrator adds or removes entries. For an
     /// object with the default policy, this lists the object's own stack and the services that use
     /// it, so that adding an entry doesn't take the object away from them.
-    pub fn editable_policy(&self, kind: Kind, id: &str) -> UsePolicy {
-        if let Some(policy) = self.use_policy(kind, id) {
+    pub fn editable_policy(&self, object: PayloadId<'_>) -> UsePolicy {
+        if let Some(policy) = self.use_policy(object) {
             return policy.clone();
         }
-        let annotations = self.payload_annotations(kind, id);
+        let annotations = self.payload_annotations(object);
         let is_stack = |owner: &&str| {
             let is_labeled = stack_of(annotations).is_some_and(|it| it.eq_ignore_ascii_case(owner));
             self.confinement(owner).is_some() || (is_labeled && check_stack_name(owner).is_ok())
@@ -85,7 +85,7 @@ impl State {
             stacks: Vec::from_iter(stack.map(str::to_ascii_lowercase)),
             services: Vec::new(),
         };
-        let uses = |spec: &TaskSpec| payloads_of(spec).any(|used| used == (kind, id));
+        let uses = |spec: &TaskSpec| payloads_of(spec).any(|used| used == object);
         let services = self.services().filter(|it| task_specs(it).any(uses));
         let tasks = self.tasks().filter(|task| !is_final(task));
         let tasks = tasks.filter(|task| uses(task.spec()));
@@ -100,10 +100,12 @@ impl State {
 }
 
 impl<'a> Rules<'a> {
-    fn policy(self, kind: Kind, id: &str) -> Option<&'a UsePolicy> {
+    fn policy(self, object: PayloadId<'_>) -> Option<&'a UsePolicy> {
         match self.new_policy {
-            Some(new) if new.kind() == kind && new.object_id == id => new.policy.as_ref(),
-            _ => self.state.use_policy(kind, id),
+            Some(new) if new.kind() == object.kind && new.object_id == object.id => {
+                new.policy.as_ref()
+            }
+            _ => self.state.use_policy(object),
         }
     }
 }
@@ -118,7 +120,7 @@ impl Check<'_> {
                 secret_name,
                 file: _,
             } = reference;
-            self.reference(Kind::Secret, secret_id, secret_name);
+            self.reference(PayloadId::secret(secret_id), secret_name);
         }
         for reference in &container.configs {
             let ConfigReference {
@@ -126,16 +128,17 @@ impl Check<'_> {
                 config_name,
                 target: _,
             } = reference;
-            self.reference(Kind::Config, config_id, config_name);
+            self.reference(PayloadId::config(config_id), config_name);
         }
     }
 
     /// A confined service gets the same error for another stack's object as for a missing one.
-    fn reference(&mut self, kind: Kind, id: &str, name: &str) {
+    fn reference(&mut self, object: PayloadId<'_>, name: &str) {
+        let kind = object.kind;
         let stack = self.stack.map(|it| it.stack.as_str());
         let owner = self.rules.owner(name).map(|it| it.stack.as_str());
-        let stored = self.rules.state.payload_annotations(kind, id);
-        let policy = self.rules.policy(kind, id);
+        let stored = self.rules.state.payload_annotations(object);
+        let policy = self.rules.policy(object);
         let is_allowed = if stored.is_some_and(|stored| stored.name == name) {
             policy.map_or(owner == stack, |policy| policy.allows(self.name))
         } else {
@@ -159,7 +162,7 @@ impl Check<'_> {
         };
         let command = (is_valid(name) && is_valid(self.name)).then(|| Allow {
             kind,
-            id: id.to_owned(),
+            id: object.id.to_owned(),
             name: name.to_owned(),
             stack: stack.map(str::to_owned),
             service: service.map(str::to_owned),

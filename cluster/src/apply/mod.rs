@@ -29,10 +29,9 @@ pub use restored::{FirstManager, RestoredRoot};
 pub use takeover::Successor;
 pub use task::bound_task_status;
 pub use trust::records::{MAX_LIVE_CERTIFICATES, UNASKED_RENEWAL_SECS};
-use waxseal_secrets::Kind;
 
 use crate::{
-    Refusal,
+    PayloadId, Refusal,
     apply::effect::Effect,
     audit::Entries,
     objects::{Actor, Command, command::Op},
@@ -127,7 +126,7 @@ impl State {
             Op::SetSecretKeys(op) => self.set_secret_keys(op),
             Op::CreateConfig(op) => self.create_config(op, author, stamp),
             Op::UpdateConfig(op) => self.update_payload(op.into(), &author, stamp),
-            Op::RemoveConfig(op) => self.remove_payload(Kind::Config, &op.config_id),
+            Op::RemoveConfig(op) => self.remove_payload(PayloadId::config(&op.config_id)),
             Op::CreateService(op) => self.create_service(*op, stamp),
             Op::UpdateService(op) => self.update_service(op, stamp),
             Op::RemoveService(op) => self.remove_service(&op, stamp),

@@ -2,11 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use waxseal_secrets::Kind;
-
 use super::Effect;
 use crate::{
-    Refusal, State,
+    PayloadId, Refusal, State,
     objects::{
         Cluster, Config, EndTrials, KnownCheck, RecordImageChecks, Secret, Service,
         SetSecretRollout, Task, VersionHistory, version_record::Rollout,
@@ -35,7 +33,7 @@ impl State {
     /// Starts the rollout of a history's current version.
     pub(super) fn start_rollout(
         &self,
-        (kind, id): (Kind, &str),
+        object: PayloadId<'_>,
         history: &mut VersionHistory,
         rollout: Rollout,
     ) {
@@ -45,7 +43,7 @@ impl State {
         current.set_rollout(rollout);
         current.trials.clear();
         if rollout != Rollout::Immediate {
-            let services: BTreeSet<_> = self.services_using(kind, id).collect();
+            let services: BTreeSet<_> = self.services_using(object).collect();
             current
                 .trials
                 .extend(services.into_iter().map(str::to_owned));

@@ -77,7 +77,7 @@ impl State {
         };
         let needs_exist = self.services.contains_key(&task.service_id)
             && (task.node_id.is_empty() || self.nodes.contains_key(&task.node_id))
-            && references::payloads_of(spec).all(|(kind, id)| self.payload(kind, id).is_some());
+            && references::payloads_of(spec).all(|object| self.payload(object).is_some());
         let is_new = !task.id.is_empty() && !self.tasks.contains_key(&task.id);
         let states = [task.status().state, task.desired_state].map(TaskState::try_from);
         is_new && needs_exist && states.iter().all(Result::is_ok) && self.is_task_allowed(task)

@@ -6,7 +6,7 @@ use waxseal_secrets::{KEPT_VERSIONS, Kind, MAX_VERSIONS, check_payload, surplus_
 
 use super::effect::Effect;
 use crate::{
-    Refusal, Wiped,
+    PayloadId, Refusal, Wiped,
     objects::{
         Annotations, ChangeVersions, OrderVersions, Rejection, Secret, StoreRevision, SuppliedData,
         VersionChange, VersionHistory, VersionRecord, names::secret_name, references,
@@ -38,6 +38,12 @@ struct Step {
     /// How a new version is rolled out.
     rollout: Rollout,
     replaces_tasks: bool,
+}
+
+impl Step {
+    fn object(&self) -> PayloadId<'_> {
+        PayloadId::new(self.kind, &self.object_id)
+    }
 }
 
 /// A validated file from `docker stack deploy`.
@@ -80,7 +86,7 @@ impl State {
     /// stack, in which case Docker's rule applies and the data must not change.
     pub(super) fn check_deployment(
         &self,
-        (kind, id): (Kind, &str),
+        object: PayloadId<'_>,
         annotations: Option<&Annotations>,
         data: &[u8],
         digest_key: &[u8],
@@ -90,15 +96,15 @@ impl State {
         if digest_key.is_empty() || data.is_empty() || !self.records_version_history() {
             return Ok(None);
         }
-        let is_own = stack_of(self.payload_annotations(kind, id)) == stack_of(annotations);
-        let step = match self.compare_supplied(kind, id, data) {
+        let is_own = stack_of(self.payload_annotations(object)) == stack_of(annotations);
+        let step = match self.compare_supplied(object, data) {
             Supplied::Unchanged => None,
-            _ if self.is_current_data(kind, id, data) => None,
+            _ if self.is_current_data(object, data) => None,
             _ if !is_own => return Ok(None),
             // This may be the original file, and deploying it must not revert newer data.
             Supplied::Unknown => None,
             Supplied::Changed => {
-                let mut step = self.empty_step(kind, id.to_owned())?;
+                let mut step = self.empty_step(object.kind, object.id.to_owned())?;
                 self.add_version(&mut step, Wiped::new(data.to_vec()), true, author, stamp)?;
                 // Don't set `decided_at`, which marks an operator's explicit choice. After a
                 // restore, the file may be older than a task's data.
@@ -116,7 +122,7 @@ impl State {
         author: &str,
         stamp: &Stamp,
     ) -> Result<Deployment, Refusal> {
-        if self.is_current_data(Kind::Secret, id, data) {
+        if self.is_current_data(PayloadId::secret(id), data) {
             return Ok(Deployment { step: None });
         }
         let mut step = self.empty_step(Kind::Secret, id.to_owned())?;
@@ -128,19 +134,19 @@ impl State {
     pub(super) fn deploy(
         &mut self,
         deployment: Option<Deployment>,
-        (kind, id): (Kind, &str),
+        object: PayloadId<'_>,
         data: &[u8],
         digest_key: &[u8],
         stamp: &Stamp,
     ) -> Option<Change> {
         let Deployment { step } = deployment?;
-        self.record_supplied(kind, id, data, digest_key);
+        self.record_supplied(object, data, digest_key);
         self.store_step(step?, digest_key, stamp)
     }
 
     /// Returns a step that changes nothing.
     fn empty_step(&self, kind: Kind, object_id: String) -> Result<Step, Refusal> {
-        let history = self.full_history(kind, &object_id);
+        let history = self.full_history(PayloadId::new(kind, &object_id));
         Ok(Step {
             history: history.ok_or_else(|| Refusal::not_found(kind.as_str(), &object_id))?,
             kind,
@@ -191,7 +197,8 @@ impl State {
                     .ok_or(Refusal::Stale)?
                     .rollout();
                 self.make_current(&mut step.history, version, stamp);
-                self.start_rollout((step.kind, &step.object_id), &mut step.history, rollout);
+                let object = PayloadId::new(step.kind, &step.object_id);
+                self.start_rollout(object, &mut step.history, rollout);
             }
             Wanted::Keep(keep) => {
                 let surplus = self.surplus(&step, usize::try_from(keep).unwrap_or(usize::MAX));
@@ -215,8 +222,7 @@ impl State {
         stamp: &Stamp,
     ) -> Result<(), Refusal> {
         check_payload(step.kind, data.len())?;
-        let (kind, id) = (step.kind, &step.object_id.clone());
-        let is_same = self.is_current_data(kind, id, &data);
+        let is_same = self.is_current_data(step.object(), &data);
         let earlier = step.history.current();
         let in_place = earlier.filter(|it| step.replaces_tasks && !it.replaces_tasks);
         if !is_same || in_place.is_some() {
@@ -226,7 +232,7 @@ impl State {
                 let age = stamp.time.seconds - it.began_at().map_or(0, |it| it.seconds);
                 age <= ROLLBACK_WINDOW_SECS
                     && it.number > step.history.valid_from.max(FIRST_VERSION)
-                    && (is_same || self.is_unread(kind, id, it.number))
+                    && (is_same || self.is_unread(step.object(), it.number))
             });
             let skipped = skipped.map(|it| it.number);
             self.add_version(step, data, false, author, stamp)?;
@@ -234,7 +240,7 @@ impl State {
             if let Some(version) = versions.find(|it| Some(it.number) == skipped) {
                 version.last_current = 0;
             }
-        } else if !self.awaits_decision(kind, id) {
+        } else if !self.awaits_decision(step.object()) {
             return Ok(());
         }
         self.record_decision(&mut step.history, stamp);
@@ -260,10 +266,11 @@ impl State {
         self.check_origin(secret_name(secret), origin)?;
         step.supplied = Some(data.clone());
         step.revision = self.revision_to_record(origin, supplied.revision.as_ref());
-        let is_new = self.compare_supplied(kind, &secret.id, &data) != Supplied::Unchanged;
+        let is_new =
+            self.compare_supplied(PayloadId::new(kind, &secret.id), &data) != Supplied::Unchanged;
         if supplied.force {
             self.choose_data(step, data, author, stamp)?;
-        } else if is_new && !self.is_current_data(kind, &secret.id, &data) {
+        } else if is_new && !self.is_current_data(PayloadId::new(kind, &secret.id), &data) {
             // This isn't an operator's decision. After a restore, a task may have the only copy of
             // an emergency update.
             self.add_version(step, data, false, author, stamp)?;
@@ -277,7 +284,11 @@ impl State {
             // No other value works, so there is nothing to try first or to preserve.
             history.valid_from = history.present;
             history.accept(history.present, Some(stamp.time));
-            self.start_rollout((kind, &secret.id), history, Rollout::Immediate);
+            self.start_rollout(
+                PayloadId::new(kind, &secret.id),
+                history,
+                Rollout::Immediate,
+            );
             self.record_decision(history, stamp);
         }
         Ok(())
@@ -292,8 +303,8 @@ impl State {
         stamp: &Stamp,
     ) -> Option<Change> {
         let (kind, id) = (step.kind, step.object_id.clone());
-        let is_new = self.compare_supplied(kind, &id, data) != Supplied::Unchanged;
-        self.record_supplied(kind, &id, data, digest_key);
+        let is_new = self.compare_supplied(PayloadId::new(kind, &id), data) != Supplied::Unchanged;
+        self.record_supplied(PayloadId::new(kind, &id), data, digest_key);
         let revised = step.revision.take().and_then(|revision| {
             let mut secret = Secret::clone(self.secret(&id)?);
             secret.origin.as_mut()?.revision = Some(revision);
@@ -306,7 +317,7 @@ impl State {
         }
         // Only the digest or the revision changed. A new object version makes slower fetches of
         // older data stale.
-        self.edit_payload((kind, &id), None, stamp, |_, _| ())
+        self.edit_payload(PayloadId::new(kind, &id), None, stamp, |_, _| ())
     }
 
     fn add_version(
@@ -319,7 +330,7 @@ impl State {
     ) -> Result<(), Refusal> {
         let kind = step.kind;
         check_payload(kind, data.len())?;
-        let number = self.next_version(kind, &step.object_id, step.history.last);
+        let number = self.next_version(step.object(), step.history.last);
         step.history.last = number;
         let is_tracked =
             deployed && (step.rollout != Rollout::Immediate || self.records_evidence());
@@ -330,10 +341,8 @@ impl State {
             .filter(|_| kind == Kind::Secret);
         let is_manual = !deployed && step.supplied.is_none();
         // The secret may have used another driver when the backup was created.
-        let was_generated = is_manual
-            && self
-                .values_to_save(kind, &step.object_id)
-                .any(|it| !it.is_supplied);
+        let was_generated =
+            is_manual && self.values_to_save(step.object()).any(|it| !it.is_supplied);
         step.history.versions.push(VersionRecord {
             number,
             was_generated,
@@ -344,7 +353,8 @@ impl State {
             ..VersionRecord::default()
         });
         self.make_current(&mut step.history, number, stamp);
-        self.start_rollout((kind, &step.object_id), &mut step.history, step.rollout);
+        let object = PayloadId::new(step.kind, &step.object_id);
+        self.start_rollout(object, &mut step.history, step.rollout);
         let mut surplus = self.surplus(step, KEPT_VERSIONS);
         if let Some(secret) = secret {
             self.spare_generated(secret, &mut step.history, &mut surplus, stamp.time);
@@ -441,8 +451,8 @@ impl State {
     /// Returns the old versions beyond `keep` that no task needs, most useful first.
     fn surplus(&self, step: &Step, keep: usize) -> Vec<u64> {
         let history = &step.history;
-        let mut in_use = self.versions_in_use(step.kind, &step.object_id);
-        let held = self.values_to_save(step.kind, &step.object_id);
+        let mut in_use = self.versions_in_use(step.object());
+        let held = self.values_to_save(step.object());
         in_use.extend(held.filter_map(|it| self.saved_version(it)));
         if self.records_version_history() {
             history.surplus(keep, &in_use)
@@ -460,11 +470,11 @@ impl State {
             data,
             ..
         } = step;
-        if self.full_history(kind, &id)? == history {
+        if self.full_history(PayloadId::new(kind, &id))? == history {
             return None;
         }
         if history.version(FIRST_VERSION).is_none() {
-            self.remember_original_data(kind, &id, digest_key);
+            self.remember_original_data(PayloadId::new(kind, &id), digest_key);
         }
         let is_rescued = history.current().is_some_and(|it| it.was_generated);
         if let Some(secret) = self
@@ -479,9 +489,9 @@ impl State {
             };
             self.set_secret(secret, None);
         }
-        let before = self.current_version(kind, &id);
+        let before = self.current_version(PayloadId::new(kind, &id));
         if history.present != before
-            && let Some(data) = self.version_data(kind, &id, before)
+            && let Some(data) = self.version_data(PayloadId::new(kind, &id), before)
         {
             let sealed = SealedData::new(&*self.cipher, &data);
             self.earlier_versions.insert(&id, before, sealed);
@@ -492,7 +502,7 @@ impl State {
         self.earlier_versions
             .retain(&id, &history.numbers().collect());
         let data = data.map(Vec::as_slice);
-        self.edit_payload((kind, &id), data, stamp, |_, stored| {
+        self.edit_payload(PayloadId::new(kind, &id), data, stamp, |_, stored| {
             *stored = Some(Box::new(history))
         })
     }
@@ -573,7 +583,7 @@ mod tests {
     }
 
     fn content(state: &State, version: u64) -> Option<Vec<u8>> {
-        let content = state.version_data(Kind::Secret, "s1", version);
+        let content = state.version_data(PayloadId::secret("s1"), version);
         content.map(|content| content.to_vec())
     }
 
@@ -618,7 +628,7 @@ mod tests {
     fn a_secret_keeps_its_id_and_its_versions() {
         let mut state = with_running_service();
         assert_eq!(update(&mut state, "s1", b"payload"), Ok(0), "the same data");
-        assert!(state.history(Kind::Secret, "s1").is_none());
+        assert!(state.history(PayloadId::secret("s1")).is_none());
         for data in [&b"two"[..], b"three"] {
             assert_eq!(update(&mut state, "s1", data), Ok(1));
         }
@@ -635,7 +645,7 @@ mod tests {
         apply(&mut state, vec![change("s1", Wanted::Keep(0))]).unwrap();
         assert_eq!(content(&state, 1).unwrap(), b"payload");
         assert!(content(&state, 2).is_none() && content(&state, 3).is_none());
-        assert_eq!(state.version_bytes(Kind::Secret, "s1", 1), Some(7));
+        assert_eq!(state.version_bytes(PayloadId::secret("s1"), 1), Some(7));
     }
 
     #[test]
@@ -645,7 +655,7 @@ mod tests {
         assert_eq!(apply(&mut state, pair.into()), Ok(2));
         let config = state.config("c1").unwrap();
         assert_eq!(config.spec.as_ref().unwrap().data, b"new");
-        let earlier = state.version_data(Kind::Config, "c1", 1).unwrap();
+        let earlier = state.version_data(PayloadId::config("c1"), 1).unwrap();
         assert_eq!(earlier.as_slice(), b"data");
     }
 

@@ -5,14 +5,13 @@
 //! values of environment variables or labels.
 
 use prost_types::Timestamp;
-use waxseal_secrets::Kind;
 
 use super::{
     Run, deliveries::receiving_stack, details, fields, identities::describe_authority,
     line::Fields, sources::describe_origin,
 };
 use crate::{
-    Change, State,
+    Change, PayloadId, State,
     access::role_name,
     objects::{
         AccessNote, Actor, Certificate, ChangeVersions, Confinement, CreateJoinToken, CreateNode,
@@ -346,9 +345,10 @@ impl Entries {
                 Some(Wanted::Retry(_)) => ("retry", None),
                 Some(Wanted::Keep(_)) => ("prune", None),
                 Some(Wanted::Reject(version)) => ("reject", Some(version)),
-                Some(Wanted::Pause(_)) => {
-                    ("reject", Some(state.current_version(change.kind(), id)))
-                }
+                Some(Wanted::Pause(_)) => (
+                    "reject",
+                    Some(state.current_version(PayloadId::new(change.kind(), id))),
+                ),
             };
             let action = format!("{}.{verb}", object.keys().0);
             let details = self.has_details.then(|| details::of_version_change(change));
@@ -495,7 +495,7 @@ impl Entry {
                     let annotations = old.spec().annotations.as_ref();
                     (annotations, present_version(old.history.as_deref()))
                 });
-                complete_payload(fields, state, (Kind::Secret, &new.id), old);
+                complete_payload(fields, state, PayloadId::secret(&new.id), old);
             }
             Some(Change::Config {
                 old,
@@ -505,7 +505,7 @@ impl Entry {
                     let annotations = old.spec().annotations.as_ref();
                     (annotations, present_version(old.history.as_deref()))
                 });
-                complete_payload(fields, state, (Kind::Config, &new.id), old);
+                complete_payload(fields, state, PayloadId::config(&new.id), old);
             }
             Some(Change::Network {
                 old: None,
@@ -530,10 +530,10 @@ fn complete_service(fields: &mut Fields, old: Option<&Service>, new: &Service) {
 fn complete_payload(
     fields: &mut Fields,
     state: &State,
-    (kind, id): (Kind, &str),
+    object: PayloadId<'_>,
     old: Option<(Option<&crate::objects::Annotations>, u64)>,
 ) {
-    let Some(new) = state.payload(kind, id) else {
+    let Some(new) = state.payload(object) else {
         return;
     };
     let version = present_version(new.history);
@@ -543,7 +543,7 @@ fn complete_payload(
             let data = (old_version != version).then_some("Data");
             fields.list("fields", &Vec::from_iter(labels.into_iter().chain(data)))
         }
-        None => fields.text(kind.as_str(), names::name_of(new.annotations)),
+        None => fields.text(object.kind.as_str(), names::name_of(new.annotations)),
     };
     fields.number("version", version);
 }

@@ -4,14 +4,12 @@
 
 use std::collections::BTreeSet;
 
-use waxseal_secrets::Kind;
-
 use super::{
     commands::{Entries, Object},
     line::Fields,
 };
 use crate::{
-    Change, State,
+    Change, PayloadId, State,
     access::Owned,
     held_version, is_final,
     objects::{Secret, Task, TaskState},
@@ -51,7 +49,7 @@ impl Entries {
             let fields = self.add_delivery(state, "secret.grant", secret_id, version, &new.node_id);
             add_task(fields, new);
         }
-        let current = state.current_version(Kind::Secret, secret_id);
+        let current = state.current_version(PayloadId::secret(secret_id));
         if sent.is_none() && current != version {
             self.add_delivery(state, "secret.send", secret_id, current, &new.node_id);
         }
@@ -72,7 +70,7 @@ impl Entries {
         if version == present_version(old.history.as_deref()) {
             return;
         }
-        let tasks = state.tasks_with(Kind::Secret, &new.id);
+        let tasks = state.tasks_with(PayloadId::secret(&new.id));
         let nodes = tasks.filter(|it| is_sent(it)).map(|it| it.node_id.as_str());
         for node_id in nodes.collect::<BTreeSet<_>>() {
             self.add_delivery(state, "secret.send", &new.id, version, node_id);

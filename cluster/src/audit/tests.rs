@@ -4,11 +4,10 @@ use std::{convert::Infallible, sync::Arc};
 
 use proptest::prelude::*;
 use serde_json::{Value, json};
-use waxseal_secrets::Kind;
 
 use super::*;
 use crate::{
-    FirstManager, Refusal, RestoredRoot, State,
+    FirstManager, PayloadId, Refusal, RestoredRoot, State,
     objects::{
         AccessNote, Actor, ApiClient, ChangeVersions, Cluster, Command, Confinement, DeliveryUsage,
         IssuedIdentities, JoinTokens, NodeRole, NoteAccess, NoteIdentities, OrderVersions,
@@ -310,7 +309,10 @@ fn each_version_keeps_its_author() {
     let mut recorded = Recorded::start(bootstrapped(), settings(1));
     run(&mut recorded.state, create_secret("s1", "db", b"x")).unwrap();
     recorded.run(change_version(version_change::Change::Data(b"y".into())));
-    let history = recorded.state.full_history(Kind::Secret, "s1").unwrap();
+    let history = recorded
+        .state
+        .full_history(PayloadId::secret("s1"))
+        .unwrap();
     let authors: Vec<_> = history.versions.iter().map(|it| &it.created_by).collect();
     assert_eq!(authors, ["test", "uid 1000 on manager1"]);
 }

@@ -90,9 +90,9 @@ fn dangling_references(state: &State) -> Vec<String> {
     for service in state.services() {
         let user = format!("service {}", service_name(service));
         let used = references::payloads_of(service.spec().task());
-        for (kind, id) in used.collect::<BTreeSet<_>>() {
-            if state.payload(kind, id).is_none() {
-                missing(&user, kind.as_str(), id);
+        for object in used.collect::<BTreeSet<_>>() {
+            if state.payload(object).is_none() {
+                missing(&user, object.kind.as_str(), object.id);
             }
         }
     }

@@ -12,6 +12,7 @@ pub(crate) mod names;
 mod native_policy;
 pub(crate) mod networks;
 pub(crate) mod nodes;
+mod payload_id;
 pub(crate) mod port_status;
 pub(crate) mod references;
 mod shared;
@@ -20,5 +21,6 @@ pub(crate) mod templates;
 pub(crate) mod timestamps;
 
 include!("../../generated/waxseal.objects.v1.rs");
+pub use payload_id::PayloadId;
 pub use port_status::PortStatus;
 pub use shared::{Shared, Summary};

@@ -1,8 +1,9 @@
 //! Helpers for the secrets, configs, and networks that services and tasks use, and for task states.
 
-use waxseal_secrets::Kind;
-
-use crate::objects::{Service, ServiceSpec, Task, TaskSpec, TaskState};
+use crate::{
+    PayloadId,
+    objects::{Service, ServiceSpec, Task, TaskSpec, TaskState},
+};
 
 /// Returns the IDs of the secrets that a task with this spec may read.
 pub fn secret_ids(spec: &TaskSpec) -> impl Iterator<Item = &str> {
@@ -17,9 +18,9 @@ pub fn config_ids(spec: &TaskSpec) -> impl Iterator<Item = &str> {
 }
 
 /// Returns a task spec's secrets, then its configs, with one entry per target.
-pub(crate) fn payloads_of(spec: &TaskSpec) -> impl Iterator<Item = (Kind, &str)> {
-    let secrets = secret_ids(spec).map(|id| (Kind::Secret, id));
-    secrets.chain(config_ids(spec).map(|id| (Kind::Config, id)))
+pub(crate) fn payloads_of(spec: &TaskSpec) -> impl Iterator<Item = PayloadId<'_>> {
+    let secrets = secret_ids(spec).map(|id| PayloadId::secret(id));
+    secrets.chain(config_ids(spec).map(|id| PayloadId::config(id)))
 }
 
 /// Returns the IDs of the networks in which a task has an address, then any others in its spec.

@@ -1,14 +1,14 @@
 //! Tests how variables from secrets affect validation, scheduling, and new versions.
 
 use time::Duration;
-use waxseal_secrets::{Kind, TEMPLATE_DRIVER, variables::MAX_VALUE_BYTES};
+use waxseal_secrets::{TEMPLATE_DRIVER, variables::MAX_VALUE_BYTES};
 
 use super::{
     DeliveryState, delivery_state, plan_versions,
     testing::{World, container, engine, native_node, replicated_job},
 };
 use crate::{
-    VARIABLES_LEVEL,
+    PayloadId, VARIABLES_LEVEL,
     access::Scope,
     objects::{command::Op, nodes::*, version_change::Change, *},
     testing::{create_config, create_secret, service_spec},
@@ -69,8 +69,8 @@ fn update(world: &mut World, id: &str, data: &[u8]) {
     }));
 }
 
-fn delivery(world: &World, kind: Kind, id: &str) -> DeliveryState {
-    delivery_state(&world.state, &world.only("web"), kind, id)
+fn delivery(world: &World, object: PayloadId<'_>) -> DeliveryState {
+    delivery_state(&world.state, &world.only("web"), object)
 }
 
 fn rejection(world: &World, spec: &ServiceSpec) -> String {
@@ -193,7 +193,11 @@ fn an_unusable_value_blocks_only_a_new_variable_of_a_client_that_sees_the_secret
 #[test]
 fn a_new_version_must_be_usable_only_if_a_service_has_it_as_a_variable() {
     let mut world = world();
-    let check = |world: &World, id| world.state.check_new_data(Kind::Secret, id, b"hunter2\0");
+    let check = |world: &World, id| {
+        world
+            .state
+            .check_new_data(PayloadId::secret(id), b"hunter2\0")
+    };
     check(&world, "pw").unwrap();
     world.add_service(spec(|_| {}));
     check(&world, "key").unwrap();
@@ -333,18 +337,18 @@ fn other_files_change_in_place_until_a_variable_is_outdated() {
         world.report(&world.only("web").id, TaskState::Running);
         update(&mut world, "key", b"new");
         assert_eq!(
-            delivery(&world, Kind::Secret, "key"),
+            delivery(&world, PayloadId::secret("key")),
             DeliveryState::InPlace
         );
         update(&mut world, "pw", b"new");
-        assert_eq!(delivery(&world, Kind::Secret, "pw"), expected);
+        assert_eq!(delivery(&world, PayloadId::secret("pw")), expected);
         assert_eq!(plan_versions(&world.state, &|_| None, world.now).ops, []);
     }
 }
 
 #[test]
 fn a_templated_variable_depends_on_every_file() {
-    for (kind, id) in [(Kind::Secret, "key"), (Kind::Config, "conf")] {
+    for object in [PayloadId::secret("key"), PayloadId::config("conf")] {
         let mut world = world();
         let Op::CreateSecret(mut op) = create_secret("url", "url", b"{{secret \"key\"}}") else {
             unreachable!()
@@ -360,8 +364,8 @@ fn a_templated_variable_depends_on_every_file() {
         label(&mut spec, LABEL, "url");
         world.add_service(spec);
         world.run();
-        update(&mut world, id, b"new");
-        assert_eq!(delivery(&world, kind, id), DeliveryState::Replaced);
+        update(&mut world, object.id, b"new");
+        assert_eq!(delivery(&world, object), DeliveryState::Replaced);
     }
 }
 

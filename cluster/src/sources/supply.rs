@@ -3,11 +3,10 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use subtle::ConstantTimeEq;
-use waxseal_secrets::Kind;
 use zeroize::Zeroizing;
 
 use crate::{
-    Refusal, State,
+    PayloadId, Refusal, State,
     objects::{
         Annotations, Secret, SecretOrigin, SecretSource, StoreRevision, SuppliedData,
         VersionChange, VersionRecord,
@@ -185,8 +184,8 @@ impl State {
                 .and_then(|service| service.spec().mode.as_ref());
             matches!(mode, Some(Mode::Replicated(mode)) if mode.replicas == 0)
         };
-        self.users_of(Kind::Secret, id)
-            .any(|user| self.still_needs(user, (Kind::Secret, id)) && !is_scaled_to_zero(user))
+        self.users_of(PayloadId::secret(id))
+            .any(|user| self.still_needs(user, PayloadId::secret(id)) && !is_scaled_to_zero(user))
     }
 
     /// Returns the change that tries a field's rejected value again, if a field that was rejected
@@ -208,7 +207,7 @@ impl State {
         let mut others = changed.iter().filter_map(|it| rejected(it));
         let is_due = others.any(|it| it.began_at() == last.began_at())
             && bool::from(
-                self.version_data(Kind::Secret, &secret.id, last.number)?
+                self.version_data(PayloadId::secret(&secret.id), last.number)?
                     .ct_eq(data),
             );
         is_due.then(|| VersionChange {
@@ -231,9 +230,9 @@ impl State {
 
     /// Compares a value with the secret's most recently supplied value.
     pub fn compare_value(&self, id: &str, data: &[u8]) -> Comparison {
-        if self.compare_supplied(Kind::Secret, id, data) != Supplied::Unchanged {
+        if self.compare_supplied(PayloadId::secret(id), data) != Supplied::Unchanged {
             Comparison::New
-        } else if self.is_current_data(Kind::Secret, id, data) {
+        } else if self.is_current_data(PayloadId::secret(id), data) {
             Comparison::Unchanged
         } else {
             Comparison::Overridden
@@ -253,7 +252,7 @@ impl State {
         force: bool,
     ) -> Result<VersionChange, Refusal> {
         let data = &value.data;
-        self.check_new_data(Kind::Secret, &secret.id, data)
+        self.check_new_data(PayloadId::secret(&secret.id), data)
             .map_err(|error| {
                 let name = secret_name(secret);
                 Refusal::invalid(format!("the value for {name} can't be used: {error}"))

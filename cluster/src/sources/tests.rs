@@ -8,7 +8,7 @@ use waxseal_secrets::Kind;
 
 use super::*;
 use crate::{
-    Refusal, State,
+    PayloadId, Refusal, State,
     access::GrantKind,
     audit::start_command,
     objects::{
@@ -309,7 +309,7 @@ fn removing_and_recreating_a_generated_secret_does_not_drop_its_policy() {
     )
     .unwrap();
     assert_eq!(*state.secret_payload("t").unwrap(), b"first");
-    assert_eq!(state.use_policy(Kind::Secret, "t"), Some(&policy));
+    assert_eq!(state.use_policy(PayloadId::secret("t")), Some(&policy));
 }
 
 #[test]
@@ -453,7 +453,7 @@ fn releasing_a_stack_protects_its_retained_values_and_removes_its_grants() {
     .unwrap();
     run(&mut state, create("t", "shop_db", b"y", Some(generated()))).unwrap();
     assert_eq!(
-        state.use_policy(Kind::Secret, "t").unwrap().stacks,
+        state.use_policy(PayloadId::secret("t")).unwrap().stacks,
         ["shop"]
     );
     assert_eq!(state.source("corp").unwrap().grants, []);
@@ -529,7 +529,10 @@ fn a_retained_value_that_two_stacks_could_own_blocks_confinement_until_it_has_a_
             .violations
             .is_empty()
     );
-    assert_eq!(*state.version_data(Kind::Secret, "t", 1).unwrap(), b"x");
+    assert_eq!(
+        *state.version_data(PayloadId::secret("t"), 1).unwrap(),
+        b"x"
+    );
 }
 
 #[test]
@@ -609,10 +612,14 @@ fn the_first_generated_value_survives_any_number_of_rotations() {
         let op = versions("s1", Change::Data(now.to_string().into()));
         state.apply(command(now, Op::ChangeVersions(op))).unwrap();
         assert_eq!(
-            *state.version_data(Kind::Secret, "s1", 1).unwrap(),
+            *state.version_data(PayloadId::secret("s1"), 1).unwrap(),
             b"first"
         );
-        state.history(Kind::Secret, "s1").unwrap().versions.len()
+        state
+            .history(PayloadId::secret("s1"))
+            .unwrap()
+            .versions
+            .len()
     };
     assert_eq!((1000..1200).map(&mut rotate).max(), Some(100));
     // Ten recent versions, the first one, and the one that has just left the recent ones.

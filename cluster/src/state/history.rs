@@ -7,7 +7,7 @@ use time::OffsetDateTime;
 use waxseal_secrets::Kind;
 
 use crate::{
-    State, date_time,
+    PayloadId, State, date_time,
     objects::{
         Rejection, VersionChange, VersionHistory, VersionRecord, rejection::Cause,
         version_record::Rollout,
@@ -213,8 +213,8 @@ impl VersionHistory {
 
 impl State {
     /// Returns the history of a secret or config, even if the object has never changed.
-    pub fn full_history(&self, kind: Kind, id: &str) -> Option<VersionHistory> {
-        if let Some(history) = self.history(kind, id) {
+    pub fn full_history(&self, object: PayloadId<'_>) -> Option<VersionHistory> {
+        if let Some(history) = self.history(object) {
             return Some(history.clone());
         }
         Some(VersionHistory {
@@ -222,10 +222,10 @@ impl State {
             last: FIRST_VERSION,
             versions: vec![VersionRecord {
                 number: FIRST_VERSION,
-                created_at: self.payload_meta(kind, id)?.created_at,
-                created_by: match kind {
-                    Kind::Secret => self.secret(id)?.created_by.clone(),
-                    Kind::Config => self.config(id)?.created_by.clone(),
+                created_at: self.payload_meta(object)?.created_at,
+                created_by: match object.kind {
+                    Kind::Secret => self.secret(object.id)?.created_by.clone(),
+                    Kind::Config => self.config(object.id)?.created_by.clone(),
                 },
                 ..VersionRecord::default()
             }],

@@ -6,6 +6,7 @@ use prost_types::Timestamp;
 use waxseal_secrets::Kind;
 
 use crate::{
+    PayloadId,
     objects::{LastUse, Service, Task, names, references},
     state::{State, change::Change, feature_level::VERSIONS_LEVEL},
 };
@@ -15,23 +16,23 @@ pub(crate) type LastUses = BTreeMap<(Kind, String), LastUse>;
 
 impl State {
     /// Returns the last use of an unused secret or config, or `None` if none was recorded.
-    pub fn last_use(&self, kind: Kind, id: &str) -> Option<&LastUse> {
-        self.last_uses.get(&(kind, id.to_owned()))
+    pub fn last_use(&self, object: PayloadId<'_>) -> Option<&LastUse> {
+        self.last_uses.get(&(object.kind, object.id.to_owned()))
     }
 
     /// Returns true if a service or a live task refers to a secret or config.
-    pub fn is_in_use(&self, kind: Kind, id: &str) -> bool {
-        self.users_of(kind, id).next().is_some()
+    pub fn is_in_use(&self, object: PayloadId<'_>) -> bool {
+        self.users_of(object).next().is_some()
     }
 
     /// Returns when a secret or config became unused, or its creation time if it was never used.
     /// Returns `None` if it is in use or doesn't exist.
-    pub fn unused_since(&self, kind: Kind, id: &str) -> Option<Timestamp> {
-        let meta = self.payload(kind, id)?.meta;
-        if self.is_in_use(kind, id) {
+    pub fn unused_since(&self, object: PayloadId<'_>) -> Option<Timestamp> {
+        let meta = self.payload(object)?.meta;
+        if self.is_in_use(object) {
             return None;
         }
-        let last = self.last_use(kind, id).and_then(|last| last.at);
+        let last = self.last_use(object).and_then(|last| last.at);
         let created = meta.and_then(|meta| meta.created_at);
         Some(last.or(created).unwrap_or_default())
     }
@@ -55,18 +56,19 @@ impl State {
     }
 
     fn record_last_user(&mut self, user: &PreviousUser<'_>, at: Timestamp) {
-        for &(kind, id) in &user.objects {
-            if self.payload(kind, id).is_none() || self.is_in_use(kind, id) {
+        for &object in &user.objects {
+            if self.payload(object).is_none() || self.is_in_use(object) {
                 continue;
             }
             let last = LastUse {
-                object_id: id.to_owned(),
-                is_config: kind == Kind::Config,
+                object_id: object.id.to_owned(),
+                is_config: object.kind == Kind::Config,
                 at: Some(at),
                 service: user.service.to_owned(),
                 task_id: user.task_id.to_owned(),
             };
-            self.last_uses.insert((kind, id.to_owned()), last);
+            self.last_uses
+                .insert((object.kind, object.id.to_owned()), last);
         }
     }
 }
@@ -75,7 +77,7 @@ impl State {
 struct PreviousUser<'a> {
     service: &'a str,
     task_id: &'a str,
-    objects: Vec<(Kind, &'a str)>,
+    objects: Vec<PayloadId<'a>>,
 }
 
 fn user_from_task(task: &Task) -> PreviousUser<'_> {
@@ -111,28 +113,28 @@ mod tests {
         let mut state = with_running_service();
         run(&mut state, report("w1", "t1", TaskState::Failed)).unwrap();
         assert_eq!(
-            state.last_use(Kind::Secret, "s1"),
+            state.last_use(PayloadId::secret("s1")),
             None,
             "the service uses it"
         );
-        assert_eq!(state.unused_since(Kind::Secret, "s1"), None);
+        assert_eq!(state.unused_since(PayloadId::secret("s1")), None);
         let service_id = "svc1".to_owned();
         let removed = Op::RemoveService(RemoveService { service_id });
         state.apply(command(3000, removed)).unwrap();
-        for (kind, id) in [(Kind::Secret, "s1"), (Kind::Config, "c1")] {
-            let last = state.last_use(kind, id).unwrap();
+        for object in [PayloadId::secret("s1"), PayloadId::config("c1")] {
+            let last = state.last_use(object).unwrap();
             assert_eq!(
                 (last.at.unwrap().seconds, last.service.as_str()),
                 (3000, "web")
             );
-            assert!(!state.is_in_use(kind, id));
-            assert_eq!(state.unused_since(kind, id), last.at);
+            assert!(!state.is_in_use(object));
+            assert_eq!(state.unused_since(object), last.at);
         }
         let restored =
             State::restore(state.snapshot(), std::sync::Arc::clone(&state.cipher)).unwrap();
         assert_eq!(restored.last_uses, state.last_uses);
         let secret_id = "s1".to_owned();
         run(&mut state, Op::RemoveSecret(RemoveSecret { secret_id })).unwrap();
-        assert_eq!(state.last_use(Kind::Secret, "s1"), None);
+        assert_eq!(state.last_use(PayloadId::secret("s1")), None);
     }
 }

@@ -5,7 +5,7 @@ use std::{borrow::Borrow, cmp::Ordering, sync::Arc};
 use waxseal_secrets::Kind;
 
 use crate::{
-    State,
+    PayloadId, State,
     objects::{
         Annotations, Driver, Meta, Secret, UsePolicy, VersionHistory, references::payloads_of,
         tasks::is_wanted, templates::is_template,
@@ -56,10 +56,10 @@ pub(crate) struct Payload<'a> {
 }
 
 impl State {
-    pub(crate) fn payload(&self, kind: Kind, id: &str) -> Option<Payload<'_>> {
-        let (meta, history, annotations, templating) = match kind {
+    pub(crate) fn payload(&self, object: PayloadId<'_>) -> Option<Payload<'_>> {
+        let (meta, history, annotations, templating) = match object.kind {
             Kind::Secret => {
-                let secret = self.secret(id)?;
+                let secret = self.secret(object.id)?;
                 let spec = secret.spec();
                 (
                     &secret.meta,
@@ -69,7 +69,7 @@ impl State {
                 )
             }
             Kind::Config => {
-                let config = self.config(id)?;
+                let config = self.config(object.id)?;
                 let spec = config.spec();
                 (
                     &config.meta,
@@ -89,46 +89,43 @@ impl State {
 
     /// Returns the version history of a secret or config, or `None` if it has only its first
     /// version.
-    pub fn history(&self, kind: Kind, id: &str) -> Option<&VersionHistory> {
-        self.payload(kind, id)?.history
+    pub fn history(&self, object: PayloadId<'_>) -> Option<&VersionHistory> {
+        self.payload(object)?.history
     }
 
     /// Returns the use policy of a secret or config, or `None` if the default applies.
-    pub fn use_policy(&self, kind: Kind, id: &str) -> Option<&UsePolicy> {
-        match kind {
-            Kind::Secret => self.secret(id)?.policy.as_deref(),
-            Kind::Config => self.config(id)?.policy.as_deref(),
+    pub fn use_policy(&self, object: PayloadId<'_>) -> Option<&UsePolicy> {
+        match object.kind {
+            Kind::Secret => self.secret(object.id)?.policy.as_deref(),
+            Kind::Config => self.config(object.id)?.policy.as_deref(),
         }
     }
 
     /// Returns the name and labels of a secret or config.
-    pub fn payload_annotations(&self, kind: Kind, id: &str) -> Option<&Annotations> {
-        self.payload(kind, id)?.annotations
+    pub fn payload_annotations(&self, object: PayloadId<'_>) -> Option<&Annotations> {
+        self.payload(object)?.annotations
     }
 
     /// Returns the object version and timestamps of a secret or config.
-    pub(crate) fn payload_meta(&self, kind: Kind, id: &str) -> Option<&Meta> {
-        self.payload(kind, id)?.meta
+    pub(crate) fn payload_meta(&self, object: PayloadId<'_>) -> Option<&Meta> {
+        self.payload(object)?.meta
     }
 
     /// Returns true if nodes expand the object's data as a template.
-    pub(crate) fn is_template(&self, kind: Kind, id: &str) -> bool {
-        is_template(
-            self.payload(kind, id)
-                .and_then(|payload| payload.templating),
-        )
+    pub(crate) fn is_template(&self, object: PayloadId<'_>) -> bool {
+        is_template(self.payload(object).and_then(|payload| payload.templating))
     }
 
-    pub(crate) fn users_of(&self, kind: Kind, id: &str) -> impl Iterator<Item = &User> {
-        match kind {
-            Kind::Secret => self.secret_users.get(id),
-            Kind::Config => self.config_users.get(id),
+    pub(crate) fn users_of(&self, object: PayloadId<'_>) -> impl Iterator<Item = &User> {
+        match object.kind {
+            Kind::Secret => self.secret_users.get(object.id),
+            Kind::Config => self.config_users.get(object.id),
         }
     }
 
     /// Returns false for a task that is being stopped, and for a service that uses the object only
     /// in its previous spec.
-    pub(crate) fn still_needs(&self, user: &User, object: (Kind, &str)) -> bool {
+    pub(crate) fn still_needs(&self, user: &User, object: PayloadId<'_>) -> bool {
         match user {
             User::Task(id) => self.task(id).is_some_and(|task| is_wanted(task)),
             User::Service(id) => {
@@ -139,8 +136,8 @@ impl State {
     }
 
     /// Returns true if an object of this kind already has the ID or the name.
-    pub(crate) fn is_payload_taken(&self, kind: Kind, id: &str, name: &str) -> bool {
-        self.payload_id(kind, name).is_some() || self.payload(kind, id).is_some()
+    pub(crate) fn is_payload_taken(&self, object: PayloadId<'_>, name: &str) -> bool {
+        self.payload_id(object.kind, name).is_some() || self.payload(object).is_some()
     }
 
     /// Returns the ID of the secret or config with this name.

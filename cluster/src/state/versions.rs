@@ -9,7 +9,7 @@ use waxseal_secrets::{Kind, check_payload};
 use zeroize::Zeroizing;
 
 use crate::{
-    Refusal,
+    PayloadId, Refusal,
     objects::{
         ChangeVersions, EarlierVersion, Task, templates::check_payload_template,
         version_change::Change,
@@ -104,20 +104,20 @@ impl EarlierVersions {
 
 impl State {
     /// Returns the current version of a secret or config.
-    pub fn current_version(&self, kind: Kind, id: &str) -> u64 {
-        present_version(self.history(kind, id))
+    pub fn current_version(&self, object: PayloadId<'_>) -> u64 {
+        present_version(self.history(object))
     }
 
     /// Returns the data of one version of a secret or config, or `None` if it wasn't retained.
-    pub fn version_data(&self, kind: Kind, id: &str, version: u64) -> Option<Zeroizing<Vec<u8>>> {
-        if version != self.current_version(kind, id) {
-            let earlier = self.earlier_versions.get(id, version)?;
+    pub fn version_data(&self, object: PayloadId<'_>, version: u64) -> Option<Zeroizing<Vec<u8>>> {
+        if version != self.current_version(object) {
+            let earlier = self.earlier_versions.get(object.id, version)?;
             return Some(self.cipher.open(&earlier.sealed));
         }
-        match kind {
-            Kind::Secret => self.secret_payload(id),
+        match object.kind {
+            Kind::Secret => self.secret_payload(object.id),
             Kind::Config => {
-                let spec = self.config(id)?.spec.as_ref()?;
+                let spec = self.config(object.id)?.spec.as_ref()?;
                 Some(Zeroizing::new(spec.data.clone()))
             }
         }
@@ -128,15 +128,15 @@ impl State {
     /// still apply the command identically.
     pub fn check_new_versions(&self, op: &ChangeVersions) -> Result<(), Refusal> {
         for change in &op.changes {
-            let (kind, id) = (change.kind(), &change.object_id);
+            let object = PayloadId::new(change.kind(), &change.object_id);
             match &change.change {
-                Some(Change::Data(data)) => self.check_new_data(kind, id, data)?,
+                Some(Change::Data(data)) => self.check_new_data(object, data)?,
                 // The version may predate the service that uses the secret as a variable.
-                Some(Change::Rollback(number)) if kind == Kind::Secret => {
-                    let default = || self.history(kind, id)?.rollback_target();
+                Some(Change::Rollback(number)) if object.kind == Kind::Secret => {
+                    let default = || self.history(object)?.rollback_target();
                     let target = Some(*number).filter(|it| *it != 0).or_else(default);
-                    if let Some(data) = target.and_then(|it| self.version_data(kind, id, it)) {
-                        self.check_variable_data(id, &data)?;
+                    if let Some(data) = target.and_then(|it| self.version_data(object, it)) {
+                        self.check_variable_data(object.id, &data)?;
                     }
                 }
                 _ => {}
@@ -149,46 +149,46 @@ impl State {
     ///
     /// # Errors
     /// Returns [`Refusal::Invalid`]. The message never includes the data.
-    pub fn check_new_data(&self, kind: Kind, id: &str, data: &[u8]) -> Result<(), Refusal> {
-        check_payload(kind, data.len())?;
-        if kind == Kind::Secret {
-            self.check_variable_data(id, data)?;
+    pub fn check_new_data(&self, object: PayloadId<'_>, data: &[u8]) -> Result<(), Refusal> {
+        check_payload(object.kind, data.len())?;
+        if object.kind == Kind::Secret {
+            self.check_variable_data(object.id, data)?;
         }
-        let templating = self
-            .payload(kind, id)
-            .and_then(|payload| payload.templating);
-        check_payload_template(kind, templating, data)
+        let templating = self.payload(object).and_then(|payload| payload.templating);
+        check_payload_template(object.kind, templating, data)
     }
 
     /// Returns a version's size in bytes without opening it, or `None` if it wasn't retained.
-    pub fn version_bytes(&self, kind: Kind, id: &str, version: u64) -> Option<usize> {
-        if version != self.current_version(kind, id) {
-            return Some(self.earlier_versions.get(id, version)?.bytes);
+    pub fn version_bytes(&self, object: PayloadId<'_>, version: u64) -> Option<usize> {
+        if version != self.current_version(object) {
+            return Some(self.earlier_versions.get(object.id, version)?.bytes);
         }
-        match kind {
-            Kind::Secret => self.secret_payload_bytes(id),
-            Kind::Config => Some(self.config(id)?.spec.as_ref()?.data.len()),
+        match object.kind {
+            Kind::Secret => self.secret_payload_bytes(object.id),
+            Kind::Config => Some(self.config(object.id)?.spec.as_ref()?.data.len()),
         }
     }
 
     /// Returns the live tasks that use a secret or config.
-    pub fn tasks_with(&self, kind: Kind, id: &str) -> impl Iterator<Item = &Arc<Task>> {
-        self.users_of(kind, id).filter_map(|user| match user {
+    pub fn tasks_with(&self, object: PayloadId<'_>) -> impl Iterator<Item = &Arc<Task>> {
+        self.users_of(object).filter_map(|user| match user {
             User::Task(id) => self.task(id),
             User::Service(_) => None,
         })
     }
 
     /// Returns the IDs of services whose spec or tasks use a secret or config. IDs can repeat.
-    pub(crate) fn services_using(&self, kind: Kind, id: &str) -> impl Iterator<Item = &str> {
-        self.users_of(kind, id).filter_map(|user| match user {
+    pub(crate) fn services_using(&self, object: PayloadId<'_>) -> impl Iterator<Item = &str> {
+        self.users_of(object).filter_map(|user| match user {
             User::Task(id) => Some(self.task(id)?.service_id.as_str()),
             User::Service(id) => Some(id.as_str()),
         })
     }
 
     /// Returns the secrets and configs that have a version history.
-    pub fn versioned(&self) -> impl Iterator<Item = (Kind, &str)> {
-        self.versioned.iter().map(|(kind, id)| (*kind, id.as_str()))
+    pub fn versioned(&self) -> impl Iterator<Item = PayloadId<'_>> {
+        self.versioned
+            .iter()
+            .map(|(kind, id)| PayloadId::new(*kind, id))
     }
 }

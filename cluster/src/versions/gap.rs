@@ -2,11 +2,10 @@
 //! After a gap, running tasks may have the only copy of newer data.
 
 use prost_types::Timestamp;
-use waxseal_secrets::Kind;
 
 use super::{UNKNOWN_VERSION, held_version, objects_of, order_number, report_of, wanted_version};
 use crate::{
-    State, date_time, is_final,
+    PayloadId, State, date_time, is_final,
     objects::{
         Meta, NodeState, Task, TaskState,
         nodes::{PLUGIN_TYPE, PLUGIN_VERSIONS, has_plugin},
@@ -62,21 +61,21 @@ impl State {
     }
 
     /// Returns true if an object's current version was created after the latest history gap.
-    pub fn has_changed_since_gap(&self, kind: Kind, id: &str) -> bool {
-        let history = self.full_history(kind, id);
+    pub fn has_changed_since_gap(&self, object: PayloadId<'_>) -> bool {
+        let history = self.full_history(object);
         let created_at = history.and_then(|it| it.current()?.created_at);
         (created_at.zip(self.history_gap())).is_some_and(|(at, gap)| micros(&at) > micros(&gap))
     }
 
     /// Returns an object's next version number, given the highest number known to the managers.
-    pub(crate) fn next_version(&self, kind: Kind, id: &str, last: u64) -> u64 {
-        let is_older = self.is_older_than_gap(self.payload_meta(kind, id));
+    pub(crate) fn next_version(&self, object: PayloadId<'_>, last: u64) -> u64 {
+        let is_older = self.is_older_than_gap(self.payload_meta(object));
         let gap = self
             .history_gap()
             .filter(|_| is_older && self.records_version_history());
         // If the managers lost history without recording a gap, only tasks reveal which numbers
         // were used. The range is capped so that a node's report can't exhaust all version numbers.
-        let in_use = self.versions_in_use(kind, id);
+        let in_use = self.versions_in_use(object);
         let highest = in_use.range(last..last + MAX_LOST_VERSIONS).next_back();
         (highest.unwrap_or(&last) + 1).max(gap.as_ref().map_or(0, first_number_after))
     }
@@ -137,7 +136,7 @@ impl State {
 
     /// Returns the secrets and configs for which a task may have newer data than the managers, and
     /// for which no operator has chosen which data to keep.
-    pub fn overwrite_blockers<'t>(&self, task: &'t Task) -> Vec<(Kind, &'t str, OverwriteBlocker)> {
+    pub fn overwrite_blockers<'t>(&self, task: &'t Task) -> Vec<(PayloadId<'t>, OverwriteBlocker)> {
         let completed = report_of(task).map_or(0, |report| report.changed);
         let is_unchecked = self.is_unchecked(task);
         // If a node reports a version update that the managers have no record of, they have lost
@@ -156,22 +155,16 @@ impl State {
                 || is_ahead && !self.predates_gap(task) && held != wanted_version(task, id)
         };
         let mut objects: Vec<_> = objects_of(task)
-            .filter(|(_, id)| is_unchecked || differs(id))
+            .filter(|object| is_unchecked || differs(object.id))
             .collect();
         objects.sort_unstable();
         objects.dedup();
         // A template's output differs whenever one of its inputs does.
-        if !is_unchecked
-            && objects
-                .iter()
-                .any(|(kind, id)| !self.is_template(*kind, id))
-        {
-            objects.retain(|(kind, id)| !self.is_template(*kind, id));
+        if !is_unchecked && objects.iter().any(|object| !self.is_template(*object)) {
+            objects.retain(|object| !self.is_template(*object));
         }
-        objects.retain(|(kind, id)| {
-            let decided = self
-                .history(*kind, id)
-                .and_then(|history| history.decided_at);
+        objects.retain(|object| {
+            let decided = self.history(*object).and_then(|history| history.decided_at);
             decided.is_none_or(|decided| micros(&decided) < gap)
         });
         let node = self.node(&task.node_id);
@@ -186,17 +179,17 @@ impl State {
         };
         objects
             .into_iter()
-            .map(|(kind, id)| (kind, id, blocker))
+            .map(|object| (object, blocker))
             .collect()
     }
 
     /// Returns true if an operator must choose between a task's data and the managers' data.
-    pub(crate) fn awaits_decision(&self, kind: Kind, id: &str) -> bool {
-        let mut tasks = self.tasks_with(kind, id);
+    pub(crate) fn awaits_decision(&self, object: PayloadId<'_>) -> bool {
+        let mut tasks = self.tasks_with(object);
         tasks.any(|task| {
             self.overwrite_blockers(task)
                 .iter()
-                .any(|(_, blocked, _)| *blocked == id)
+                .any(|(blocked, _)| blocked.id == object.id)
         })
     }
 }
@@ -206,5 +199,5 @@ pub(crate) fn can_change(state: &State, task: &Task) -> bool {
     let node = state.node(&task.node_id);
     node.is_some_and(|node| has_plugin(node, PLUGIN_TYPE, PLUGIN_VERSIONS))
         && (!state.has_safe_secrets()
-            || objects_of(task).all(|(kind, id)| state.payload(kind, id).is_some()))
+            || objects_of(task).all(|object| state.payload(object).is_some()))
 }

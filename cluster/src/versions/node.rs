@@ -69,7 +69,7 @@ impl VersionReport {
     /// [`UNKNOWN_VERSION`](super::UNKNOWN_VERSION) if it matches none that the node was sent.
     pub fn record_check(&mut self, task: &Task, found: impl Fn(&str) -> u64) {
         self.end_attempt(task);
-        let versions = list_versions(task, |_, id| found(id));
+        let versions = list_versions(task, |object| found(object.id));
         (self.held, self.is_unverified) = (Some(HeldVersions { versions }), false);
         self.checked = task.contents().check;
     }
@@ -77,6 +77,6 @@ impl VersionReport {
 
 fn ordered(task: &Task) -> HeldVersions {
     HeldVersions {
-        versions: list_versions(task, |_, id| wanted_version(task, id)),
+        versions: list_versions(task, |object| wanted_version(task, object.id)),
     }
 }

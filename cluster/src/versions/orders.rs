@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use waxseal_secrets::{AssignmentSet, Kind, TaskNeeds};
 
 use crate::{
-    State, VARIABLES_LEVEL, config_ids, is_final, is_waxseal_node,
+    PayloadId, State, VARIABLES_LEVEL, config_ids, is_final, is_waxseal_node,
     objects::{
         HealthConfig, HeldVersions, ObjectVersion, ReceivedChange, Task, TaskReport, TaskState,
         TaskStatus, TaskVersions, VersionReport, config_reference::Target, references::payloads_of,
@@ -40,7 +40,7 @@ pub struct SentVersion<'a> {
 }
 
 /// Returns the secrets and configs that a task uses, once for each target.
-pub fn objects_of(task: &Task) -> impl Iterator<Item = (Kind, &str)> {
+pub fn objects_of(task: &Task) -> impl Iterator<Item = PayloadId<'_>> {
     payloads_of(task.spec())
 }
 
@@ -108,9 +108,9 @@ pub(crate) fn version_in(versions: &[ObjectVersion], object_id: &str) -> u64 {
 /// Lists the version of each of a task's objects, sorted by ID. First versions are omitted.
 pub(super) fn list_versions(
     task: &Task,
-    version: impl Fn(Kind, &str) -> u64,
+    version: impl Fn(PayloadId<'_>) -> u64,
 ) -> Vec<ObjectVersion> {
-    let versions = objects_of(task).map(|(kind, id)| (id, version(kind, id)));
+    let versions = objects_of(task).map(|object| (object.id, version(object)));
     let versions: BTreeSet<_> = versions.filter(|(_, of)| *of != FIRST_VERSION).collect();
     let listed = versions.into_iter().map(|(id, version)| ObjectVersion {
         object_id: id.to_owned(),
@@ -153,9 +153,10 @@ impl State {
         task: &'a Task,
         kind: Kind,
     ) -> impl Iterator<Item = SentVersion<'a>> {
-        let objects = objects_of(task).filter(move |object| object.0 == kind);
-        objects.flat_map(move |(_, object_id)| {
-            let present = self.current_version(kind, object_id);
+        let objects = objects_of(task).filter(move |object| object.kind == kind);
+        objects.flat_map(move |object| {
+            let object_id = object.id;
+            let present = self.current_version(object);
             let wanted = wanted_version(task, object_id);
             let is_copied = kind == Kind::Config && self.sends_config_copies(&task.node_id);
             let own = (wanted != present || is_copied).then(|| SentVersion {
@@ -194,13 +195,13 @@ impl State {
         self.versioned.is_empty()
             || !has_unverified_files(task)
                 && objects_of(task)
-                    .all(|(kind, id)| held_version(task, id) == self.current_version(kind, id))
+                    .all(|object| held_version(task, object.id) == self.current_version(object))
     }
 
     /// Returns true if the managers have already requested all current versions for a task.
     pub(crate) fn has_current_order(&self, task: &Task) -> bool {
         objects_of(task)
-            .all(|(kind, id)| wanted_version(task, id) == self.current_version(kind, id))
+            .all(|object| wanted_version(task, object.id) == self.current_version(object))
     }
 
     /// Returns true if a task needs a version update and no operator decision is blocking it.
@@ -210,8 +211,10 @@ impl State {
         }
         let completed = report_of(task).map_or(0, |report| report.changed);
         let is_spent = order_number(task) <= completed || self.predates_gap(task);
-        let differs =
-            || objects_of(task).any(|(_, id)| held_version(task, id) != wanted_version(task, id));
+        let differs = || {
+            objects_of(task)
+                .any(|object| held_version(task, object.id) != wanted_version(task, object.id))
+        };
         let is_due =
             !self.has_current_order(task) || self.is_unchecked(task) || is_spent && differs();
         is_due && self.overwrite_blockers(task).is_empty()
@@ -219,18 +222,18 @@ impl State {
 
     /// Returns true if a store has invalidated a value in a task's files.
     pub(crate) fn holds_invalid_value(&self, task: &Task) -> bool {
-        objects_of(task).any(|(kind, id)| {
-            self.history(kind, id)
-                .is_some_and(|it| held_version(task, id) < it.valid_from)
+        objects_of(task).any(|object| {
+            self.history(object)
+                .is_some_and(|it| held_version(task, object.id) < it.valid_from)
         })
     }
 
     /// Returns the versions that a task was ordered to have, with replacements for the values that
     /// a store has invalidated.
     pub(crate) fn valid_versions(&self, task: &Task) -> Vec<ObjectVersion> {
-        list_versions(task, |kind, id| {
-            let wanted = wanted_version(task, id);
-            match self.history(kind, id).filter(|it| wanted < it.valid_from) {
+        list_versions(task, |object| {
+            let wanted = wanted_version(task, object.id);
+            match self.history(object).filter(|it| wanted < it.valid_from) {
                 Some(history) => history
                     .version(history.valid_from)
                     .map_or(history.present, |it| it.number),
@@ -240,21 +243,19 @@ impl State {
     }
 
     /// Returns the versions of a secret or config that tasks have or are being updated to.
-    pub(crate) fn versions_in_use(&self, kind: Kind, id: &str) -> BTreeSet<u64> {
-        let tasks = || self.tasks_with(kind, id);
+    pub(crate) fn versions_in_use(&self, object: PayloadId<'_>) -> BTreeSet<u64> {
+        let tasks = || self.tasks_with(object);
         let held = tasks().filter(|_| self.records_version_history());
-        let held = held.map(|task| held_version(task, id));
+        let held = held.map(|task| held_version(task, object.id));
         tasks()
-            .map(|task| wanted_version(task, id))
+            .map(|task| wanted_version(task, object.id))
             .chain(held)
             .collect()
     }
 
     /// Counts the live tasks that don't hold the current versions of their secrets and configs.
     pub fn tasks_with_earlier_versions(&self) -> usize {
-        let tasks = self
-            .versioned()
-            .flat_map(|(kind, id)| self.tasks_with(kind, id));
+        let tasks = self.versioned().flat_map(|object| self.tasks_with(object));
         let behind = tasks.filter(|task| !self.holds_current_versions(task));
         behind
             .map(|task| task.id.as_str())
@@ -265,7 +266,7 @@ impl State {
     /// Returns the versions that a new task starts with. The planner has already set `received` to
     /// the versions that the task's predecessor had.
     pub(crate) fn first_order(&self, task: &Task) -> Option<Box<TaskVersions>> {
-        let versions = list_versions(task, |kind, id| self.current_version(kind, id));
+        let versions = list_versions(task, |object| self.current_version(object));
         let planned = task.contents();
         let mut order = TaskVersions {
             failures: planned.failures.filter(|_| self.records_evidence()),
@@ -284,7 +285,7 @@ impl State {
     /// Builds a request to update a task's files to the current versions.
     pub(crate) fn new_order(&self, task: &Task, signal: &str, stamp: &Stamp) -> TaskVersions {
         let mut order = task.contents().clone();
-        let versions = list_versions(task, |kind, id| self.current_version(kind, id));
+        let versions = list_versions(task, |object| self.current_version(object));
         let ordered = std::mem::replace(&mut order.versions, versions);
         if !self.records_version_history() {
             if is_confirmed(task) {
@@ -292,7 +293,7 @@ impl State {
             }
             order.changed = stamp.version;
         } else if observed_state(task) >= TaskState::Assigned {
-            order.before = list_versions(task, |_, id| held_version(task, id));
+            order.before = list_versions(task, |object| held_version(task, object.id));
             let latest = report_of(task).map_or(0, |report| report.changed);
             let latest = latest.max(order.changed).max(self.check_number());
             order.precedes_start = observed_state(task) < TaskState::Starting;
@@ -335,9 +336,9 @@ impl State {
 
     /// Returns true if one of the versions that a task should have belongs to a safe rollout.
     pub(super) fn has_safe_version(&self, task: &Task) -> bool {
-        objects_of(task).any(|(kind, id)| {
-            self.history(kind, id)
-                .and_then(|it| it.version(wanted_version(task, id)))
+        objects_of(task).any(|object| {
+            self.history(object)
+                .and_then(|it| it.version(wanted_version(task, object.id)))
                 .is_some_and(|it| it.rollout() != Rollout::Immediate)
         })
     }
@@ -351,10 +352,12 @@ impl State {
             && !self.has_safe_secrets()
             && let Some(task) = self.task(&report.task_id)
         {
-            let versions = list_versions(task, |kind, id| match self.history(kind, id) {
-                Some(history) if history.last > wanted_version(task, id) => UNKNOWN_VERSION,
-                _ => (contents.held.as_ref())
-                    .map_or_else(|| held_version(task, id), |it| version_in(&it.versions, id)),
+            let versions = list_versions(task, |object| match self.history(object) {
+                Some(history) if history.last > wanted_version(task, object.id) => UNKNOWN_VERSION,
+                _ => (contents.held.as_ref()).map_or_else(
+                    || held_version(task, object.id),
+                    |it| version_in(&it.versions, object.id),
+                ),
             });
             contents.held = Some(HeldVersions { versions });
         }
@@ -386,7 +389,7 @@ impl State {
             .into_iter()
             .flatten()
         {
-            listed.versions = list_versions(task, |_, id| version_in(&listed.versions, id));
+            listed.versions = list_versions(task, |object| version_in(&listed.versions, object.id));
         }
     }
 
@@ -395,7 +398,7 @@ impl State {
         if new.contents.is_none() || !self.records_version_history() {
             return;
         }
-        let changed = objects_of(old).map(|(_, id)| (id, held_version(old, id)));
+        let changed = objects_of(old).map(|object| (object.id, held_version(old, object.id)));
         let changed = changed.filter(|(id, previous)| *previous != held_version(new, id));
         let changed: BTreeSet<_> = changed.collect();
         let confirms = is_confirmed(new) && !is_confirmed(old);
@@ -405,8 +408,8 @@ impl State {
         for (id, previous) in changed.into_iter().filter(|_| !precedes_start) {
             order.received.retain(|change| change.object_id != id);
             let history = objects_of(old)
-                .find(|it| it.1 == id)
-                .and_then(|(kind, _)| self.history(kind, id));
+                .find(|object| object.id == id)
+                .and_then(|object| self.history(object));
             order.received.push(ReceivedChange {
                 interrupts_trial: history
                     .and_then(|it| it.version(previous))

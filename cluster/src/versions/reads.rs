@@ -1,10 +1,8 @@
 //! Whether a task has read the values that it holds.
 
-use waxseal_secrets::Kind;
-
 use super::{held_version, objects_of, report_of};
 use crate::{
-    REVOCATION_LEVEL, State,
+    PayloadId, REVOCATION_LEVEL, State,
     objects::{NodeState, ReadState, Task, TaskStatus, VersionReport, nodes::node_state},
     state::feature_level::reported_feature_level,
 };
@@ -28,17 +26,18 @@ impl State {
     }
 
     /// Returns true if tasks hold a version, and it's known that none of them has read it.
-    pub(crate) fn is_unread(&self, kind: Kind, id: &str, version: u64) -> bool {
-        let tasks = self.tasks_with(kind, id);
+    pub(crate) fn is_unread(&self, object: PayloadId<'_>, version: u64) -> bool {
+        let tasks = self.tasks_with(object);
         let mut holders = tasks
-            .filter(|it| held_version(it, id) == version)
+            .filter(|it| held_version(it, object.id) == version)
             .peekable();
-        holders.peek().is_some() && holders.all(|it| self.read_state(it, id) == ReadState::Unread)
+        holders.peek().is_some()
+            && holders.all(|it| self.read_state(it, object.id) == ReadState::Unread)
     }
 
     /// Keeps at most one read for each of the task's objects.
     pub(super) fn sanitize_reads(&self, task: &Task, report: &mut VersionReport) {
-        let is_known = |id: &str| objects_of(task).any(|it| it.1 == id);
+        let is_known = |id: &str| objects_of(task).any(|object| object.id == id);
         let is_stored = self.feature_level() >= REVOCATION_LEVEL;
         let reads = &mut report.reads;
         reads.retain(|it| is_stored && is_known(&it.object_id));

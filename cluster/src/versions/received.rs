@@ -15,9 +15,9 @@ pub(crate) fn held_versions<'a>(
     state: &'a State,
     task: &'a Task,
 ) -> impl Iterator<Item = (&'a VersionHistory, &'a VersionRecord)> {
-    objects_of(task).filter_map(|(kind, id)| {
-        let history = state.history(kind, id)?;
-        Some((history, history.version(held_version(task, id))?))
+    objects_of(task).filter_map(|object| {
+        let history = state.history(object)?;
+        Some((history, history.version(held_version(task, object.id))?))
     })
 }
 

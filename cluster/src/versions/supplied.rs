@@ -12,7 +12,7 @@ use waxseal_secrets::Kind;
 use zeroize::{Zeroize, Zeroizing};
 
 use crate::{
-    Refusal, State,
+    PayloadId, Refusal, State,
     objects::{Annotations, Driver, command::Op, templates::is_template},
     state::feature_level::VERSION_HISTORY_LEVEL,
     state::{
@@ -59,8 +59,7 @@ impl State {
             Op::UpdateSecret(op) if op.origin_change.is_some() => {
                 return match op.spec.as_ref().filter(|it| !it.data.is_empty()) {
                     Some(spec) => self.check_deployed_data(
-                        Kind::Secret,
-                        &op.secret_id,
+                        PayloadId::secret(&op.secret_id),
                         spec.templating.as_deref(),
                         &spec.data,
                     ),
@@ -86,56 +85,59 @@ impl State {
             return Ok(());
         }
         // A second stack can use the same name, but it doesn't take ownership of the object.
-        if let (Some(owner), Some(annotations)) =
-            (stack_of(self.payload_annotations(kind, id)), annotations)
-            && annotations
-                .labels
-                .insert(STACK_LABEL.to_owned(), owner.clone())
-                .as_ref()
-                != Some(owner)
+        if let (Some(owner), Some(annotations)) = (
+            stack_of(self.payload_annotations(PayloadId::new(kind, id))),
+            annotations,
+        ) && annotations
+            .labels
+            .insert(STACK_LABEL.to_owned(), owner.clone())
+            .as_ref()
+            != Some(owner)
         {
             key.clear();
         }
-        if data.is_empty() || self.compare_supplied(kind, id, data) == Supplied::Unchanged {
+        if data.is_empty()
+            || self.compare_supplied(PayloadId::new(kind, id), data) == Supplied::Unchanged
+        {
             data.zeroize();
             return Ok(());
         }
-        if !key.is_empty() && !self.is_current_data(kind, id, data) {
+        if !key.is_empty() && !self.is_current_data(PayloadId::new(kind, id), data) {
             let what = format!("deploying a changed file for a {kind}");
             self.require_level(VERSION_HISTORY_LEVEL, &what)?;
         }
-        self.check_deployed_data(kind, id, templating.as_deref(), data)
+        self.check_deployed_data(PayloadId::new(kind, id), templating.as_deref(), data)
     }
 
     fn check_deployed_data(
         &self,
-        kind: Kind,
-        id: &str,
+        object: PayloadId<'_>,
         templating: Option<&Driver>,
         data: &[u8],
     ) -> Result<(), Refusal> {
-        if is_template(templating) != self.is_template(kind, id) {
+        let kind = object.kind;
+        if is_template(templating) != self.is_template(object) {
             return Err(
                 Refusal::invalid(format!("the template driver of a {kind} can't change"))
                     .hint(format!("give the {kind} a new name")),
             );
         }
-        self.check_new_data(kind, id, data)
+        self.check_new_data(object, data)
     }
 
-    pub(crate) fn is_current_data(&self, kind: Kind, id: &str, data: &[u8]) -> bool {
-        let current = self.version_data(kind, id, self.current_version(kind, id));
+    pub(crate) fn is_current_data(&self, object: PayloadId<'_>, data: &[u8]) -> bool {
+        let current = self.version_data(object, self.current_version(object));
         current.is_some_and(|current| current.as_slice().ct_eq(data).into())
     }
 
     /// Compares data with the last data that was supplied for this object.
-    pub(crate) fn compare_supplied(&self, kind: Kind, id: &str, data: &[u8]) -> Supplied {
-        let is_same = if let Some(stored) = self.version_data(kind, id, DIGEST_SLOT) {
+    pub(crate) fn compare_supplied(&self, object: PayloadId<'_>, data: &[u8]) -> Supplied {
+        let is_same = if let Some(stored) = self.version_data(object, DIGEST_SLOT) {
             let Some((known, key)) = stored.split_at_checked(DIGEST_BYTES) else {
                 return Supplied::Unknown;
             };
             known.ct_eq(&digest(key, data))
-        } else if let Some(original) = self.version_data(kind, id, FIRST_VERSION) {
+        } else if let Some(original) = self.version_data(object, FIRST_VERSION) {
             original.as_slice().ct_eq(data)
         } else {
             return Supplied::Unknown;
@@ -147,22 +149,22 @@ impl State {
         }
     }
 
-    pub(crate) fn record_supplied(&mut self, kind: Kind, id: &str, data: &[u8], key: &[u8]) {
-        if self.compare_supplied(kind, id, data) != Supplied::Unchanged {
-            self.store_digest(id, data, key);
+    pub(crate) fn record_supplied(&mut self, object: PayloadId<'_>, data: &[u8], key: &[u8]) {
+        if self.compare_supplied(object, data) != Supplied::Unchanged {
+            self.store_digest(object.id, data, key);
         }
     }
 
     /// Keeps a digest of the data that a stack or a source first supplied, before it is erased.
-    pub(crate) fn remember_original_data(&mut self, kind: Kind, id: &str, key: &[u8]) {
+    pub(crate) fn remember_original_data(&mut self, object: PayloadId<'_>, key: &[u8]) {
         if self.records_version_history()
             && !key.is_empty()
-            && (stack_of(self.payload_annotations(kind, id)).is_some()
-                || self.with_origin.contains(id))
-            && self.earlier_versions.get(id, DIGEST_SLOT).is_none()
-            && let Some(original) = self.version_data(kind, id, FIRST_VERSION)
+            && (stack_of(self.payload_annotations(object)).is_some()
+                || self.with_origin.contains(object.id))
+            && self.earlier_versions.get(object.id, DIGEST_SLOT).is_none()
+            && let Some(original) = self.version_data(object, FIRST_VERSION)
         {
-            self.store_digest(id, &original, key);
+            self.store_digest(object.id, &original, key);
         }
     }
 

@@ -1,11 +1,9 @@
 //! Tests cases that the model test doesn't reach: data and managers from before feature level 10,
 //! gaps without a restore, and files from other stacks.
 
-use waxseal_secrets::Kind;
-
 use super::*;
 use crate::{
-    REVOCATION_LEVEL, Refusal, State,
+    PayloadId, REVOCATION_LEVEL, Refusal, State,
     objects::{
         ChangeVersions, Cluster, CreateNode, Node, NodeRole, NodeState, OrderVersions,
         PluginDescription, ReadState, ReportTasks, SecretSpec, Task, TaskReport, TaskState,
@@ -64,7 +62,7 @@ fn deploy(state: &mut State, stack: &str, data: &str) -> Result<u64, Refusal> {
     let op = UpdateSecret {
         origin_change: None,
         secret_id: "s1".into(),
-        expected_version: version_of(state.payload_meta(Kind::Secret, "s1")),
+        expected_version: version_of(state.payload_meta(PayloadId::secret("s1"))),
         spec: Some(SecretSpec {
             annotations,
             data: data.into(),
@@ -76,7 +74,7 @@ fn deploy(state: &mut State, stack: &str, data: &str) -> Result<u64, Refusal> {
     state.prepare_deployment(&mut op)?;
     let applied = run(state, op)?;
     assert_eq!(applied.changes.len(), 1, "one event");
-    Ok(state.current_version(Kind::Secret, "s1"))
+    Ok(state.current_version(PayloadId::secret("s1")))
 }
 
 fn order(state: &mut State) {
@@ -162,7 +160,7 @@ fn below_level_10_nothing_is_stored_that_earlier_releases_would_drop() {
     assert_eq!(change(&mut state, Change::Rollback(0)), Ok(2));
     deliver(&mut state);
     change(&mut state, Change::Keep(1)).unwrap();
-    let history = state.history(Kind::Secret, "s1").unwrap();
+    let history = state.history(PayloadId::secret("s1")).unwrap();
     assert!(
         history.numbers().eq([2, 3]),
         "the newest version and the current one"
@@ -251,7 +249,7 @@ fn a_manager_that_runs_from_an_old_copy_doesnt_overwrite_newer_data() {
     let task = state.task("t1").unwrap();
     assert_eq!(
         state.overwrite_blockers(task),
-        [(Kind::Secret, "s1", OverwriteBlocker::Newer)]
+        [(PayloadId::secret("s1"), OverwriteBlocker::Newer)]
     );
     assert!(!state.needs_order(task));
     // The clock has kept running.
@@ -296,7 +294,7 @@ fn a_task_with_unverified_files_is_never_current_during_an_upgrade() {
             assert!(wanted_version(task, "s1") == 1 || held_version(task, "s1") == 1);
         }
         let task = state.task("t1").unwrap();
-        let delivery = crate::plan::delivery_state(&state, task, Kind::Secret, "s1");
+        let delivery = crate::plan::delivery_state(&state, task, PayloadId::secret("s1"));
         assert!(delivery != crate::plan::DeliveryState::Current, "{level}");
     }
 }

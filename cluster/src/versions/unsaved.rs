@@ -18,7 +18,7 @@ use waxseal_secrets::Kind;
 
 use super::{Supplied, wanted_version};
 use crate::{
-    State, VARIABLES_LEVEL, is_final,
+    PayloadId, State, VARIABLES_LEVEL, is_final,
     objects::{HeldValue, HeldValues, Node, Secret, TaskState, timestamps::micros},
     observed_state, reported_feature_level,
 };
@@ -181,14 +181,14 @@ impl State {
     /// current version contains it, or if no version does.
     pub fn earlier_version_with(&self, held: &HeldValue) -> Option<u64> {
         let id = self.payload_id(held.kind(), &held.name)?;
-        let current = self.full_history(held.kind(), id)?.present;
+        let current = self.full_history(PayloadId::new(held.kind(), id))?.present;
         self.saved_version(held).filter(|&it| it != current)
     }
 
     /// Returns the number of a version that has a reported value, preferring the current one.
     pub(crate) fn saved_version(&self, held: &HeldValue) -> Option<u64> {
         let id = self.payload_id(held.kind(), &held.name)?;
-        let history = self.full_history(held.kind(), id)?;
+        let history = self.full_history(PayloadId::new(held.kind(), id))?;
         let numbers = history.versions.iter().rev().map(|it| it.number);
         std::iter::once(history.present)
             .chain(numbers)
@@ -207,13 +207,15 @@ impl State {
     /// Returns true if this data is the last value that a secret's source supplied.
     pub fn is_from_source(&self, secret: &Secret, data: &[u8]) -> bool {
         secret.origin.iter().any(|it| it.sourced().is_some())
-            && self.compare_supplied(Kind::Secret, &secret.id, data) == Supplied::Unchanged
+            && self.compare_supplied(PayloadId::secret(&secret.id), data) == Supplied::Unchanged
     }
 
     /// Returns the unsaved values of this secret or config that prevent nodes from rejoining.
-    pub(crate) fn values_to_save(&self, kind: Kind, id: &str) -> impl Iterator<Item = &HeldValue> {
+    pub(crate) fn values_to_save(&self, object: PayloadId<'_>) -> impl Iterator<Item = &HeldValue> {
         let held = self.nodes().flat_map(|it| it.values_at_risk());
-        held.filter(move |it| it.kind() == kind && self.payload_id(kind, &it.name) == Some(id))
+        held.filter(move |it| {
+            it.kind() == object.kind && self.payload_id(object.kind, &it.name) == Some(object.id)
+        })
     }
 
     fn is_after_recovery(&self, node_id: &str, time: Option<Timestamp>) -> bool {
@@ -226,7 +228,7 @@ impl State {
 
     /// Returns true if a secret's source has supplied its current version since the recovery.
     fn is_refreshed(&self, node_id: &str, id: &str) -> bool {
-        let history = self.full_history(Kind::Secret, id).unwrap_or_default();
+        let history = self.full_history(PayloadId::secret(id)).unwrap_or_default();
         let created_at = history
             .version(history.present)
             .and_then(|it| it.created_at);
@@ -238,7 +240,7 @@ impl State {
     /// Returns true if the recovery may have lost a version. This doesn't look at its digest.
     fn is_lost(&self, node_id: &str, held: &HeldValue) -> bool {
         // A manager that starts from a copy can reuse a lost version's number.
-        let history = self.full_history(held.kind(), &held.object_id);
+        let history = self.full_history(PayloadId::new(held.kind(), &held.object_id));
         let record = history.as_ref().and_then(|it| it.version(held.version));
         record.is_none_or(|it| self.is_after_recovery(node_id, it.created_at))
     }
@@ -254,7 +256,7 @@ impl State {
     /// The node must not learn whether any other name exists.
     fn knows_name(&self, node_id: &str, held: &HeldValue) -> bool {
         self.payload_id(held.kind(), &held.name).is_some_and(|id| {
-            let mut tasks = self.tasks_with(held.kind(), id);
+            let mut tasks = self.tasks_with(PayloadId::new(held.kind(), id));
             tasks.any(|it| it.node_id == node_id && observed_state(it) >= TaskState::Assigned)
         })
     }
@@ -262,7 +264,7 @@ impl State {
     /// Returns true if the node's next session would give it this value for one of its tasks.
     fn is_sent_to(&self, node_id: &str, held: &HeldValue) -> bool {
         self.payload_id(held.kind(), &held.name).is_some_and(|id| {
-            self.tasks_with(held.kind(), id).any(|it| {
+            self.tasks_with(PayloadId::new(held.kind(), id)).any(|it| {
                 it.node_id == node_id
                     && (TaskState::Assigned..=TaskState::Running).contains(&observed_state(it))
                     && self.version_matches(id, wanted_version(it, id), held)
@@ -271,7 +273,7 @@ impl State {
     }
 
     fn version_matches(&self, id: &str, number: u64, held: &HeldValue) -> bool {
-        let data = self.version_data(held.kind(), id, number);
+        let data = self.version_data(PayloadId::new(held.kind(), id), number);
         data.is_some_and(|data| held.matches(&data))
     }
 

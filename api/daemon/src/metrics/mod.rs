@@ -20,12 +20,11 @@ use waxseal_api::health::{Reach, Request, check};
 use waxseal_api_types::findings::Finding;
 use waxseal_autolock::LocalNodeState;
 use waxseal_cluster::{
-    State,
+    PayloadId, State,
     objects::{NodeState, Reachability, TaskState},
     plan::shown_state,
 };
 use waxseal_manager::{Leader, Manager, Measured};
-use waxseal_secrets::Kind;
 
 pub(crate) use serve::serve;
 use text_format::Page;
@@ -277,10 +276,10 @@ fn unused_contents(
     state: &State,
     now: OffsetDateTime,
 ) -> [(&'static str, usize); UNUSED_DAYS.len()] {
-    let secrets = state.secrets().map(|of| (Kind::Secret, &of.id));
-    let configs = state.configs().map(|of| (Kind::Config, &of.id));
+    let secrets = state.secrets().map(|of| PayloadId::secret(&of.id));
+    let configs = state.configs().map(|of| PayloadId::config(&of.id));
     let since = secrets.chain(configs);
-    let since = since.filter_map(|(kind, id)| state.unused_since(kind, id));
+    let since = since.filter_map(|object| state.unused_since(object));
     let mut counts = UNUSED_DAYS.map(|(days, _)| (days, 0));
     for since in since {
         for ((_, count), (_, days)) in counts.iter_mut().zip(UNUSED_DAYS) {

@@ -6,7 +6,7 @@ use waxseal_api_types::sources::{
     SyncOutcome::{self, Created, Unchanged, Updated},
 };
 use waxseal_cluster::{
-    Refusal, State as ClusterState,
+    PayloadId, Refusal, State as ClusterState,
     objects::{
         ChangeVersions, ImportSecrets, Secret, SecretSpec, VersionChange, command::Op,
         version_change::Change,
@@ -89,7 +89,7 @@ fn plan(
                     shell_word(&outcome.name)
                 )));
             }
-            (state.check_new_data(Kind::Secret, &secret.id, &data.0))
+            (state.check_new_data(PayloadId::secret(&secret.id), &data.0))
                 .map_err(|error| Refusal::invalid(format!("secret {name:?}: {error}")))?;
             outcome.id.clone_from(&secret.id);
             changes.push(VersionChange {
@@ -109,7 +109,7 @@ fn plan(
                 ..Secret::default()
             });
         }
-        outcome.version = state.current_version(Kind::Secret, &outcome.id);
+        outcome.version = state.current_version(PayloadId::secret(&outcome.id));
         outcomes.push(outcome);
     }
     let updated = Some(ChangeVersions {

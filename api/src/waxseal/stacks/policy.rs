@@ -3,7 +3,7 @@
 use axum::{extract::State, response::Response};
 use waxseal_api_types::stacks::{UsePolicy, UsePolicyRequest};
 use waxseal_cluster::{
-    State as ClusterState,
+    PayloadId, State as ClusterState,
     access::owner_of,
     objects::{self, SetUsePolicy, command::Op},
 };
@@ -64,7 +64,10 @@ async fn change_policy(
     let planned = api.read(|state| {
         let object_id = id_of(state, kind, &input)?;
         Ok::<_, ApiError>(SetUsePolicy {
-            policy: edit_policy(state.editable_policy(kind, &object_id), request)?,
+            policy: edit_policy(
+                state.editable_policy(PayloadId::new(kind, &object_id)),
+                request,
+            )?,
             object_id,
             is_config: kind == Kind::Config,
             expected_version: state.version(),
@@ -117,9 +120,9 @@ fn id_of(state: &ClusterState, kind: Kind, input: &str) -> Result<String, ApiErr
 
 fn describe_policy(state: &ClusterState, kind: Kind, input: &str) -> Result<UsePolicy, ApiError> {
     let id = id_of(state, kind, input)?;
-    let annotations = state.payload_annotations(kind, &id);
+    let annotations = state.payload_annotations(PayloadId::new(kind, &id));
     let name = annotations.map(|it| it.name.clone()).unwrap_or_default();
-    let Some(policy) = state.use_policy(kind, &id) else {
+    let Some(policy) = state.use_policy(PayloadId::new(kind, &id)) else {
         let owner = owner_of(&name).and_then(|stack| state.confinement(stack));
         return Ok(UsePolicy {
             is_default: true,

@@ -10,7 +10,7 @@ use waxseal_api_types::versions::{
     VersionsRequest,
 };
 use waxseal_cluster::{
-    SAFE_SECRETS_LEVEL, State as ClusterState,
+    PayloadId, SAFE_SECRETS_LEVEL, State as ClusterState,
     access::{Owned, Scope},
     objects::{
         ChangeVersions, Config, Meta, Secret, SetSecretRollout, Task, VersionChange, command::Op,
@@ -156,11 +156,11 @@ async fn unused(
                 .collect(),
         };
         let unused = objects.into_iter().filter_map(|(id, meta)| {
-            let since = state.unused_since(kind, id)?;
-            let last = state.last_use(kind, id);
+            let since = state.unused_since(PayloadId::new(kind, id))?;
+            let last = state.last_use(PayloadId::new(kind, id));
             (since.seconds <= before).then(|| Unused {
                 id: id.to_owned(),
-                name: name_of(state, kind, id),
+                name: name_of(state, PayloadId::new(kind, id)),
                 created_at: timestamp_text(meta.and_then(|meta| meta.created_at.as_ref())),
                 last_used: last.map(|last| timestamp_text(last.at.as_ref())),
                 service: last.map_or_else(String::new, |last| last.service.clone()),
@@ -206,7 +206,7 @@ async fn update(
             (None, Some(version), None, false) => Change::Rollback(version),
             (None, None, Some(keep), false) => Change::Keep(keep),
             (None, None, None, true) => {
-                Change::Data(regenerate(&api, kind, &object_id, &name).await?)
+                Change::Data(regenerate(&api, PayloadId::new(kind, &object_id), &name).await?)
             }
             _ => {
                 return Err(ApiError::bad_request(format!(
@@ -236,7 +236,7 @@ async fn update(
         state.require_level(level, feature)?;
         state.check_new_versions(&op)?;
         let ids = op.changes.iter().map(|change| &change.object_id);
-        let named = ids.map(|id| (id.clone(), name_of(state, kind, id)));
+        let named = ids.map(|id| (id.clone(), name_of(state, PayloadId::new(kind, id))));
         Ok::<_, ApiError>((named.collect::<Vec<_>>(), op))
     });
     let (named, op) = checked.await??;
@@ -247,7 +247,7 @@ async fn update(
         let ids: Vec<String> = named.iter().map(|(id, _)| id.clone()).collect();
         let read = api.read(move |state| {
             ids.iter()
-                .map(|id| state.current_version(kind, id))
+                .map(|id| state.current_version(PayloadId::new(kind, id)))
                 .collect()
         });
         versions = read.await?;
@@ -258,8 +258,20 @@ async fn update(
 }
 
 /// Returns a new value for a generated secret.
-async fn regenerate(api: &ApiState, kind: Kind, id: &str, name: &str) -> Result<Vec<u8>, ApiError> {
-    let settings = api.read(|state| state.secret(id)?.origin.as_ref()?.generated().copied());
+async fn regenerate(
+    api: &ApiState,
+    object: PayloadId<'_>,
+    name: &str,
+) -> Result<Vec<u8>, ApiError> {
+    let kind = object.kind;
+    let settings = api.read(|state| {
+        state
+            .secret(object.id)?
+            .origin
+            .as_ref()?
+            .generated()
+            .copied()
+    });
     let settings = settings.await?.filter(|_| kind == Kind::Secret);
     supply::generate(&settings.ok_or_else(|| {
         ApiError::bad_request(format!("{kind} {name} doesn't use the generate driver")).hint(
@@ -312,7 +324,8 @@ fn versions(
     id: String,
     now: OffsetDateTime,
 ) -> Option<Versions> {
-    let mut history = state.full_history(kind, &id)?;
+    let object = PayloadId::new(kind, &id);
+    let mut history = state.full_history(object)?;
     // Failed tasks aren't listed, so report a pending rejection here. Otherwise, the version would
     // appear healthy.
     let current = history
@@ -320,14 +333,14 @@ fn versions(
         .iter_mut()
         .find(|kept| kept.number == history.present);
     if let Some(current) = current.filter(|current| !current.is_rejected())
-        && let Some((problem, cause)) = pending_rejection(state, (kind, &id))
+        && let Some((problem, cause)) = pending_rejection(state, object)
     {
         (current.problem, current.rejection) = (problem, Some(cause));
     }
-    let tasks = state.tasks_with(kind, &id);
+    let tasks = state.tasks_with(PayloadId::new(kind, &id));
     let mut tasks: Vec<_> = tasks
         .filter(|task| scope.sees::<Task>(state, task))
-        .map(|task| task_version(state, kind, &id, task, now))
+        .map(|task| task_version(state, PayloadId::new(kind, &id), task, now))
         .collect();
     tasks.sort_by(|one, other| one.name.cmp(&other.name));
     let versions = history
@@ -338,7 +351,7 @@ fn versions(
             version: kept.number,
             created_at: timestamp_text(kept.created_at.as_ref()),
             bytes: state
-                .version_bytes(kind, &id, kept.number)
+                .version_bytes(PayloadId::new(kind, &id), kept.number)
                 .unwrap_or_default(),
             tasks: tasks
                 .iter()
@@ -354,11 +367,11 @@ fn versions(
             },
             created_by: kept.created_by,
         });
-    let status = rollout_status(state, (kind, &id), now, |it| scope.sees::<Task>(state, it));
+    let status = rollout_status(state, object, now, |it| scope.sees::<Task>(state, it));
     Some(Versions {
-        name: name_of(state, kind, &id),
+        name: name_of(state, PayloadId::new(kind, &id)),
         version: history.present,
-        changed_since_recovery: state.has_changed_since_gap(kind, &id),
+        changed_since_recovery: state.has_changed_since_gap(PayloadId::new(kind, &id)),
         versions: versions.collect(),
         restarting: status.restarting,
         skipped: describe_skipped(&status),

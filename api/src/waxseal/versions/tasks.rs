@@ -3,7 +3,7 @@
 use time::OffsetDateTime;
 use waxseal_api_types::versions::{ReadStatus, RestoredTask, Rollout, TaskVersion};
 use waxseal_cluster::{
-    State,
+    PayloadId, State,
     access::Scope,
     awaits_approval, held_version, node_name,
     objects::{ReadState, Secret, Task},
@@ -20,8 +20,7 @@ use crate::json::common::timestamp_text;
 
 pub(super) fn task_version(
     state: &State,
-    kind: Kind,
-    id: &str,
+    object: PayloadId<'_>,
     task: &Task,
     now: OffsetDateTime,
 ) -> TaskVersion {
@@ -30,7 +29,7 @@ pub(super) fn task_version(
     let changed_at = task.contents().confirmed_at;
     let since = changed_at.or_else(|| report?.at).or(task.running_since);
     let since = since.or(task.meta().created_at);
-    let delivery = delivery_state(state, task, kind, id);
+    let delivery = delivery_state(state, task, object);
     let blockers = state.overwrite_blockers(task);
     TaskVersion {
         id: task.id.clone(),
@@ -40,22 +39,22 @@ pub(super) fn task_version(
             .to_owned(),
         node_id: task.node_id.clone(),
         node: node_of(state, task),
-        version: held_version(task, id),
+        version: held_version(task, object.id),
         since: timestamp_text(since.as_ref()),
         pending: delivery.is_pending(),
-        skipped: exclusion(state, task, (kind, id), now).is_some(),
-        monitoring_secs: monitoring_left(state, task, (kind, id), now).map(|left| {
+        skipped: exclusion(state, task, object, now).is_some(),
+        monitoring_secs: monitoring_left(state, task, object, now).map(|left| {
             left.whole_seconds().unsigned_abs() + u64::from(left.subsec_nanoseconds() > 0)
         }),
-        image_problem: image_check_problem(state, task, (kind, id)).map(str::to_owned),
+        image_problem: image_check_problem(state, task, object).map(str::to_owned),
         signal: report.map_or("", |report| &report.signal).to_owned(),
-        read: match state.read_state(task, id) {
+        read: match state.read_state(task, object.id) {
             ReadState::Read => ReadStatus::Read,
             ReadState::Unread => ReadStatus::Unread,
             ReadState::Unknown => ReadStatus::Unknown,
         },
-        problem: explain(state, task, id, delivery),
-        newer: blockers.contains(&(kind, id, OverwriteBlocker::Newer)),
+        problem: explain(state, task, object.id, delivery),
+        newer: blockers.contains(&(object, OverwriteBlocker::Newer)),
     }
 }
 
@@ -85,14 +84,14 @@ fn explain(state: &State, task: &Task, id: &str, delivery: DeliveryState) -> Str
             let blockers = state.overwrite_blockers(task);
             match blockers
                 .first()
-                .filter(|_| blockers.iter().all(|(_, other, _)| *other != id))
+                .filter(|_| blockers.iter().all(|(other, _)| other.id != id))
             {
                 None => {
                     "it holds newer data than the managers, and keeps that data until you choose \
                      which version to use"
                 }
-                Some((kind, other, _)) => {
-                    let name = name_of(state, *kind, other);
+                Some((other, _)) => {
+                    let (kind, name) = (other.kind, name_of(state, *other));
                     return format!(
                         "it holds newer data for {kind} {name}; run `waxseal {kind} ps {}` \
                          and resolve that first",
@@ -149,14 +148,15 @@ pub(super) fn describe_skipped(status: &RolloutStatus<'_>) -> Vec<String> {
 /// Describes the failed version that paused a task's update. It can belong to any of the task's
 /// secrets or configs.
 fn explain_pause(state: &State, task: &Task) -> String {
-    let rejected = objects_of(task).filter_map(|(kind, id)| {
-        let history = state.history(kind, id)?;
+    let rejected = objects_of(task).filter_map(|object| {
+        let kind = object.kind;
+        let history = state.history(object)?;
         let current = history
             .versions
             .iter()
             .find(|kept| kept.number == history.present)?;
-        let (name, version) = (name_of(state, kind, id), current.number);
-        (!current.problem.is_empty() && held_version(task, id) != version).then(|| {
+        let (name, version) = (name_of(state, object), current.number);
+        (!current.problem.is_empty() && held_version(task, object.id) != version).then(|| {
             format!(
                 "paused because a task failed after {kind} {name} changed; update the {kind}, \
                  roll it back, or resume with `waxseal {kind} rollback {} --to {version}`",
@@ -173,26 +173,27 @@ pub(super) fn rollouts(state: &State, scope: &Scope) -> Vec<Rollout> {
     let secrets = state.secrets();
     let visible = secrets.filter(|secret| !secret.internal && scope.sees::<Secret>(state, secret));
     let summarize = |id: &str| {
-        let version = state.current_version(kind, id);
-        let history = state.history(kind, id);
+        let object = PayloadId::new(kind, id);
+        let version = state.current_version(object);
+        let history = state.history(object);
         let mut kept = history.into_iter().flat_map(|history| &history.versions);
         let mut rollout = Rollout {
             version,
             rejected: kept.any(|kept| kept.number == version && !kept.problem.is_empty()),
             ..Rollout::default()
         };
-        let tasks = state.tasks_with(kind, id);
+        let tasks = state.tasks_with(object);
         for task in tasks.filter(|task| scope.sees::<Task>(state, task)) {
             rollout.tasks += 1;
             if held_version(task, id) == version {
                 rollout.updated_tasks += 1;
-            } else if !delivery_state(state, task, kind, id).is_pending() {
+            } else if !delivery_state(state, task, object).is_pending() {
                 rollout.blocked_tasks += 1;
             }
         }
         (rollout.tasks > 0 || rollout.rejected).then(|| Rollout {
             id: id.to_owned(),
-            name: name_of(state, kind, id),
+            name: name_of(state, object),
             ..rollout
         })
     };
@@ -208,14 +209,14 @@ pub(super) fn restored_tasks(state: &State) -> Vec<RestoredTask> {
         state
             .overwrite_blockers(task)
             .into_iter()
-            .map(|(kind, id, blocker)| RestoredTask {
+            .map(|(object, blocker)| RestoredTask {
                 id: task.id.clone(),
                 name: task_name(task),
                 node_id: task.node_id.clone(),
                 node: node_of(state, task),
-                kind: kind.as_str().to_owned(),
-                object: name_of(state, kind, id),
-                version: state.current_version(kind, id),
+                kind: object.kind.as_str().to_owned(),
+                object: name_of(state, object),
+                version: state.current_version(object),
                 checked: blocker == OverwriteBlocker::Newer,
                 check: state.order_for_node(task).1,
                 approved: state
@@ -228,8 +229,8 @@ pub(super) fn restored_tasks(state: &State) -> Vec<RestoredTask> {
     listed
 }
 
-pub(super) fn name_of(state: &State, kind: Kind, id: &str) -> String {
-    let annotations = state.payload_annotations(kind, id);
+pub(super) fn name_of(state: &State, object: PayloadId<'_>) -> String {
+    let annotations = state.payload_annotations(object);
     annotations.map_or_else(String::new, |annotations| annotations.name.clone())
 }
 

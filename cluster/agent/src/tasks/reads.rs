@@ -8,6 +8,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 use waxseal_cluster::{
+    PayloadId,
     objects::{ReadState, Task, TaskState, ValueRead, VersionReport},
     variables,
     versions::objects_of,
@@ -34,7 +35,9 @@ impl SharedTracker {
     pub(crate) fn new(task: &Task) -> Self {
         let changes = watch::Sender::new(());
         let sender = changes.clone();
-        let names = objects_of(task).map(|(_, id)| id.to_owned()).collect();
+        let names = objects_of(task)
+            .map(|object| object.id.to_owned())
+            .collect();
         let tracker = Arc::new(ReadTracker::new(names, move || sender.send_replace(())));
         Self { tracker, changes }
     }
@@ -132,7 +135,7 @@ impl TaskReads {
         context.facts.is_root
             && context.reports.state(task) == TaskState::Running
             && !self.tracker.has_files()
-            && !objects_of(task).all(|(_, id)| is_read(id))
+            && !objects_of(task).all(|object| is_read(object.id))
     }
 
     /// Brings a report's list of reads up to date.
@@ -162,7 +165,7 @@ impl TaskReads {
         let included = (context.assigned.borrow().as_ref()).map_or_else(Vec::new, |set| {
             Expander::new(task, set, &node).included_objects()
         });
-        for (_, id) in objects_of(task) {
+        for PayloadId { id, .. } in objects_of(task) {
             let templates = included.iter().filter(|it| it.1 == id);
             let best = templates.map(|it| access(&it.0)).fold(access(id), Ord::max);
             let known = self.evidence.entry(id.to_owned()).or_default();

@@ -7,6 +7,7 @@
 use std::{cell::RefCell, collections::BTreeSet};
 
 use waxseal_cluster::{
+    PayloadId,
     objects::{ContainerSpec, Task, config_reference},
     versions::objects_of,
 };
@@ -118,7 +119,7 @@ impl<'a> Expander<'a> {
 
     /// Returns the ID of each template, paired with the ID of each object that it includes.
     pub(crate) fn included_objects(&self) -> Vec<(String, String)> {
-        let includes = |(kind, id): (Kind, &str)| {
+        let includes = |PayloadId { kind, id }| {
             let payload = self.set.payload(kind, id, &self.task.id)?;
             payload.template_driver.as_ref()?;
             let container = self.container(self.task.spec().container.as_ref()?).ok()?;

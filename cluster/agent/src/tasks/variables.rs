@@ -23,7 +23,7 @@ pub(crate) fn reject_unusable(context: &AgentContext, set: &AssignedSet) {
     };
     let has_template = |task: &Task| {
         let mut payloads =
-            objects_of(task).filter_map(|(kind, id)| set.payload(kind, id, &task.id));
+            objects_of(task).filter_map(|object| set.payload(object.kind, object.id, &task.id));
         payloads.any(|it| it.template_driver.is_some())
     };
     for task in set.tasks.values() {

@@ -14,6 +14,7 @@ use tokio::{
 use tokio_util::task::AbortOnDropHandle;
 use tracing::{info, warn};
 use waxseal_cluster::{
+    PayloadId,
     objects::{Task, TaskState, TaskStatus, VersionReport},
     task_name, timestamp,
     versions::{FileWork, UNKNOWN_VERSION, objects_of, report_of},
@@ -379,7 +380,9 @@ fn ordered_data(task: &Task, assigned: &Assignments) -> Result<AssignedSet, Obst
     let set = set.unwrap_or_default();
     // The data can arrive in a later message than the request to update the task.
     let versions = versions_in(task, &set);
-    if objects_of(task).all(|(_, id)| versions.get(id) == Some(&wanted_version(task, id))) {
+    if objects_of(task)
+        .all(|PayloadId { id, .. }| versions.get(id) == Some(&wanted_version(task, id)))
+    {
         Ok(set)
     } else {
         Err(Obstacle::Idle)
@@ -388,7 +391,7 @@ fn ordered_data(task: &Task, assigned: &Assignments) -> Result<AssignedSet, Obst
 
 /// Returns the version of each of the task's secrets and configs in `set`, keyed by ID.
 fn versions_in(task: &Task, set: &AssignedSet) -> HashMap<String, u64> {
-    let versions = objects_of(task).filter_map(|(kind, id)| {
+    let versions = objects_of(task).filter_map(|PayloadId { kind, id }| {
         let payload = set.payload(kind, id, &task.id)?;
         Some((id.to_owned(), payload.version))
     });

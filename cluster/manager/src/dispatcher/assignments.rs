@@ -1,7 +1,7 @@
 //! Reads a node's tasks, secrets, and configs from the cluster state for its assignment stream.
 
 use waxseal_cluster::{
-    State,
+    PayloadId, State,
     objects::{Config, Secret, Task, TaskState, VersionHistory},
     observed_state,
 };
@@ -65,8 +65,9 @@ impl AssignmentSource for NodeAssignments<'_> {
     fn load(&self, payload: &PayloadRef<'_, u64>) -> Option<Item> {
         let (state, object_id) = (self.state, payload.source_id);
         let (kind, id) = payload.key.clone();
-        let data = std::mem::take(&mut *state.version_data(kind, object_id, payload.version)?);
-        let history = state.history(kind, object_id).map(|_| {
+        let object = PayloadId::new(kind, object_id);
+        let data = std::mem::take(&mut *state.version_data(object, payload.version)?);
+        let history = state.history(object).map(|_| {
             Box::new(VersionHistory {
                 present: payload.version,
                 ..VersionHistory::default()

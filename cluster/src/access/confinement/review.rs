@@ -2,15 +2,13 @@
 
 use std::{collections::BTreeSet, path::Path};
 
-use waxseal_secrets::Kind;
-
 use super::{
     Check, GrantKind, Rules, Violation,
     check::{Allow, Fix, commands, describe, needed_allows, needed_grants},
     grants::MAX_GRANTS,
 };
 use crate::{
-    Refusal, State,
+    PayloadId, Refusal, State,
     access::visibility::belongs_to,
     networks::attachment::attached_container,
     objects::{
@@ -115,10 +113,10 @@ impl<'a> Rules<'a> {
             check.network(spec);
             report(check, None);
         }
-        let secrets = state.secrets().map(|it| (Kind::Secret, &it.id));
-        for (kind, id) in secrets.chain(state.configs().map(|it| (Kind::Config, &it.id))) {
-            let annotations = state.payload_annotations(kind, id);
-            let mut check = self.stored(kind.as_str(), name_of(annotations));
+        let secrets = state.secrets().map(|it| PayloadId::secret(&it.id));
+        for object in secrets.chain(state.configs().map(|it| PayloadId::config(&it.id))) {
+            let annotations = state.payload_annotations(object);
+            let mut check = self.stored(object.kind.as_str(), name_of(annotations));
             check.annotations(annotations);
             report(check, None);
         }

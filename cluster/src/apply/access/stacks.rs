@@ -6,7 +6,7 @@ use time::OffsetDateTime;
 use waxseal_secrets::Kind;
 
 use crate::{
-    ACCESS_LEVEL, Change, Refusal, State,
+    ACCESS_LEVEL, Change, PayloadId, Refusal, State,
     access::{GrantKind, Preview, Review, check_stack_name, confinement::Rules, owner_of},
     apply::effect::Effect,
     objects::{
@@ -50,11 +50,11 @@ impl State {
     ) -> Preview {
         let (mut after, stamp) = (self.clone(), self.next_stamp(now));
         for allow in review.allows() {
-            let mut policy = after.editable_policy(allow.kind, &allow.id);
+            let mut policy = after.editable_policy(PayloadId::new(allow.kind, &allow.id));
             policy.stacks.extend(allow.stack.clone());
             policy.services.extend(allow.service.clone());
             if let Ok(policy) = policy.normalized() {
-                after.store_policy(allow.kind, &allow.id, Some(policy), &stamp);
+                after.store_policy(PayloadId::new(allow.kind, &allow.id), Some(policy), &stamp);
             }
         }
         for new in review.completed(self, confinement.clone()) {
@@ -147,7 +147,7 @@ impl State {
         let unprotected: Vec<_> = secrets
             .map(|it| (Kind::Secret, it.id.clone()))
             .chain(configs.map(|it| (Kind::Config, it.id.clone())))
-            .filter(|(kind, id)| self.use_policy(*kind, id).is_none())
+            .filter(|(kind, id)| self.use_policy(PayloadId::new(*kind, id)).is_none())
             .collect();
         let policy = UsePolicy {
             stacks: vec![stack.clone()],
@@ -168,9 +168,9 @@ impl State {
                 source.meta = stamp.updated(source.meta.as_ref());
             }
         }
-        let changes = unprotected
-            .iter()
-            .filter_map(|(kind, id)| self.store_policy(*kind, id, Some(policy.clone()), stamp));
+        let changes = unprotected.iter().filter_map(|(kind, id)| {
+            self.store_policy(PayloadId::new(*kind, id), Some(policy.clone()), stamp)
+        });
         Ok(changes.collect::<Vec<_>>().into())
     }
 
@@ -217,7 +217,7 @@ impl State {
     ) -> Result<Effect, Refusal> {
         self.require_level(ACCESS_LEVEL, "a policy for a secret or config")?;
         let kind = op.kind();
-        let object = self.payload(kind, &op.object_id);
+        let object = self.payload(PayloadId::new(kind, &op.object_id));
         let object = object.ok_or_else(|| Refusal::not_found(kind.as_str(), &op.object_id))?;
         check_unchanged_since(op.expected_version, object.meta)?;
         op.policy = op.policy.map(UsePolicy::normalized).transpose()?;
@@ -229,7 +229,7 @@ impl State {
         let name = name_of(object.annotations);
         review.check(&format!("change the policy of {kind} {name}"))?;
         let mut changes = self.update_affected_services(review, stamp);
-        changes.extend(self.store_policy(kind, &op.object_id, op.policy, stamp));
+        changes.extend(self.store_policy(PayloadId::new(kind, &op.object_id), op.policy, stamp));
         Ok(changes.into())
     }
 
@@ -294,23 +294,22 @@ impl State {
 
     fn store_policy(
         &mut self,
-        kind: Kind,
-        id: &str,
+        object: PayloadId<'_>,
         policy: Option<UsePolicy>,
         stamp: &Stamp,
     ) -> Option<Change> {
-        let (policy, meta) = (policy.map(Box::new), self.payload_meta(kind, id));
+        let (policy, meta) = (policy.map(Box::new), self.payload_meta(object));
         let meta = stamp.updated(meta);
-        Some(match kind {
+        Some(match object.kind {
             Kind::Secret => {
-                let mut secret = Secret::clone(self.secret(id)?);
+                let mut secret = Secret::clone(self.secret(object.id)?);
                 (secret.policy, secret.meta) = (policy, meta);
                 self.set_secret(secret, None)
             }
             Kind::Config => {
-                let mut config = Config::clone(self.config(id)?);
+                let mut config = Config::clone(self.config(object.id)?);
                 (config.policy, config.meta) = (policy, meta);
-                self.set_config(id, Some(config))
+                self.set_config(object.id, Some(config))
             }
         })
     }

@@ -3,10 +3,9 @@
 use std::collections::BTreeSet;
 
 use prost::Message;
-use waxseal_secrets::Kind;
 
 use crate::{
-    MAX_COMMAND_BYTES, Refusal, SOURCES_LEVEL, State,
+    MAX_COMMAND_BYTES, PayloadId, Refusal, SOURCES_LEVEL, State,
     apply::effect::Effect,
     objects::{ImportSecrets, names::secret_name, version_change::Change},
     state::meta::Stamp,
@@ -48,7 +47,7 @@ impl State {
         self.check_new_secret_count(op.created.iter().map(secret_name))?;
         let changes = updates.map(|update| match &update.change {
             Some(Change::Data(data)) if !update.is_config => {
-                Ok(!self.is_current_data(Kind::Secret, &update.object_id, data))
+                Ok(!self.is_current_data(PayloadId::secret(&update.object_id), data))
             }
             _ => Err(Refusal::missing("data")),
         });

@@ -16,7 +16,7 @@ use waxseal_secrets::{Kind, check_labels, check_update};
 
 use super::effect::Effect;
 use crate::{
-    Change, Refusal, State, TEMPLATES_LEVEL, Wiped,
+    Change, PayloadId, Refusal, State, TEMPLATES_LEVEL, Wiped,
     objects::{
         Annotations, Config, CreateConfig, CreateSecret, Driver, OriginChange, Secret,
         UpdateConfigObject, UpdateSecret, VersionHistory, VersionRecord, names,
@@ -94,7 +94,7 @@ impl State {
         let (annotations, templating) = (spec.annotations.as_ref(), spec.templating.as_deref());
         let driver = spec.driver.as_deref();
         validate_payload(Kind::Secret, annotations, driver, templating, data)?;
-        self.check_creation((Kind::Secret, &secret.id), annotations, templating)?;
+        self.check_creation(PayloadId::secret(&secret.id), annotations, templating)?;
         match &secret.origin {
             Some(origin) => self.check_origin(names::secret_name(secret), origin),
             None => Ok(()),
@@ -172,7 +172,7 @@ impl State {
             .ok_or(Refusal::missing("config spec"))?;
         let (annotations, templating) = (spec.annotations.as_ref(), spec.templating.as_deref());
         validate_payload(Kind::Config, annotations, None, templating, &spec.data)?;
-        self.check_creation((Kind::Config, &config.id), annotations, templating)?;
+        self.check_creation(PayloadId::config(&config.id), annotations, templating)?;
         config.meta = stamp.created();
         config.policy = None;
         config.created_by = author;
@@ -181,18 +181,19 @@ impl State {
 
     fn check_creation(
         &self,
-        (kind, id): (Kind, &str),
+        object: PayloadId<'_>,
         annotations: Option<&Annotations>,
         templating: Option<&Driver>,
     ) -> Result<(), Refusal> {
+        let kind = object.kind;
         if is_template(templating) {
             self.require_level(TEMPLATES_LEVEL, &format!("a {kind} that is a template"))?;
         }
-        if id.is_empty() {
+        if object.id.is_empty() {
             return Err(Refusal::missing(format!("{kind} id")));
         }
         let name = names::name_of(annotations);
-        if self.is_payload_taken(kind, id, name) {
+        if self.is_payload_taken(object, name) {
             return Err(Refusal::NameTaken {
                 kind: kind.as_str(),
                 name: name.to_owned(),
@@ -209,7 +210,8 @@ impl State {
     ) -> Result<Effect, Refusal> {
         let (kind, id, key) = (op.kind, op.id.as_str(), &op.digest_key);
         let (annotations, data) = op.spec.ok_or(Refusal::missing(format!("{kind} spec")))?;
-        let old = self.payload(kind, id);
+        let object = PayloadId::new(kind, id);
+        let old = self.payload(object);
         let old = old.ok_or_else(|| Refusal::not_found(kind.as_str(), id))?;
         let name = names::name_of(old.annotations);
         if name == names::name_of(annotations.as_ref()) {
@@ -217,7 +219,7 @@ impl State {
         }
         let deployment = match op.origin_change.as_ref().map(|it| it.origin.as_ref()) {
             None => {
-                self.check_deployment((kind, id), annotations.as_ref(), &data, key, author, stamp)?
+                self.check_deployment(object, annotations.as_ref(), &data, key, author, stamp)?
             }
             Some(origin) => {
                 origin.map_or(Ok(()), |it| self.check_origin(name, it))?;
@@ -239,12 +241,15 @@ impl State {
                 checked.transpose()?
             }
         };
-        let current = self.current_version(kind, id);
+        let current = self.current_version(PayloadId::new(kind, id));
         check_update(
             name,
             names::name_of(annotations.as_ref()),
             if deployment.is_some() { &[] } else { &data },
-            || self.version_data(kind, id, current).unwrap_or_default(),
+            || {
+                self.version_data(PayloadId::new(kind, id), current)
+                    .unwrap_or_default()
+            },
         )?;
         check_labels(labels_of(annotations.as_ref()))?;
         check_version(op.expected_version, old.meta)?;
@@ -252,14 +257,14 @@ impl State {
         let is_deploy = self.has_safe_secrets() && (!key.is_empty() || op.origin_change.is_some());
         let has_changed = op.origin_change.is_some()
             || deployment.is_some()
-                && self.compare_supplied(kind, id, &data) != Supplied::Unchanged;
-        let labeled = self.edit_payload((kind, id), None, stamp, |stored, history| {
+                && self.compare_supplied(PayloadId::new(kind, id), &data) != Supplied::Unchanged;
+        let labeled = self.edit_payload(object, None, stamp, |stored, history| {
             *stored = annotations;
             if let Some(history) = history.as_mut().filter(|_| is_deploy) {
                 history.record_deploy(has_changed, stamp);
             }
         });
-        let deployed = self.deploy(deployment, (kind, id), &data, key, stamp);
+        let deployed = self.deploy(deployment, object, &data, key, stamp);
         let moved = op
             .origin_change
             .zip(before)
@@ -283,7 +288,7 @@ impl State {
         secret.generated_in = before.generated_in;
         if self.has_safe_secrets() && before.uses_generate() && !secret.uses_generate() {
             let last = before.history.as_ref().map_or(FIRST_VERSION, |it| it.last);
-            let mut history = self.full_history(Kind::Secret, &secret.id)?;
+            let mut history = self.full_history(PayloadId::secret(&secret.id))?;
             for record in &mut history.versions {
                 record.was_generated = record.number <= last;
             }
@@ -297,52 +302,52 @@ impl State {
     /// Changes the annotations or the history of a secret or config, and its data if that is given.
     pub(super) fn edit_payload(
         &mut self,
-        (kind, id): (Kind, &str),
+        object: PayloadId<'_>,
         data: Option<&[u8]>,
         stamp: &Stamp,
         edit: impl FnOnce(&mut Option<Annotations>, &mut Option<Box<VersionHistory>>),
     ) -> Option<Change> {
-        Some(match kind {
+        Some(match object.kind {
             Kind::Secret => {
-                let mut secret = Secret::clone(self.secret(id)?);
+                let mut secret = Secret::clone(self.secret(object.id)?);
                 secret.meta = stamp.updated(secret.meta.as_ref());
                 edit(&mut secret.spec.as_mut()?.annotations, &mut secret.history);
                 self.set_secret(secret, data)
             }
             Kind::Config => {
-                let mut config = Config::clone(self.config(id)?);
+                let mut config = Config::clone(self.config(object.id)?);
                 config.meta = stamp.updated(config.meta.as_ref());
                 let spec = config.spec.as_mut()?;
                 edit(&mut spec.annotations, &mut config.history);
                 if let Some(data) = data {
                     data.clone_into(&mut spec.data);
                 }
-                self.set_config(id, Some(config))
+                self.set_config(object.id, Some(config))
             }
         })
     }
 
-    pub(super) fn remove_payload(&mut self, kind: Kind, id: &str) -> Result<Effect, Refusal> {
-        let payload = self.payload(kind, id);
-        let payload = payload.ok_or_else(|| Refusal::not_found(kind.as_str(), id))?;
-        let services = self.user_names(kind, id);
+    pub(super) fn remove_payload(&mut self, object: PayloadId<'_>) -> Result<Effect, Refusal> {
+        let payload = self.payload(object);
+        let payload = payload.ok_or_else(|| Refusal::not_found(object.kind.as_str(), object.id))?;
+        let services = self.user_names(object);
         if !services.is_empty() {
             return Err(Refusal::InUse {
-                kind: kind.as_str(),
+                kind: object.kind.as_str(),
                 name: names::name_of(payload.annotations).to_owned(),
                 services,
             });
         }
-        Ok(match kind {
-            Kind::Secret => self.remove_secret_object(id).into(),
-            Kind::Config => self.set_config(id, None).into(),
+        Ok(match object.kind {
+            Kind::Secret => self.remove_secret_object(object.id).into(),
+            Kind::Config => self.set_config(object.id, None).into(),
         })
     }
 
     /// Returns the sorted names of the services that prevent the removal of a secret or config. As
     /// in swarmkit, only current specs prevent removal. Tasks with an earlier spec keep the files
     /// that they have.
-    fn user_names(&self, kind: Kind, id: &str) -> Vec<String> {
+    fn user_names(&self, object: PayloadId<'_>) -> Vec<String> {
         let name_of_user = |user: &User| match user {
             User::Service(id) => self.service_label(id, ""),
             User::Task(id) => match self.task(id) {
@@ -352,17 +357,17 @@ impl State {
                 None => id.clone(),
             },
         };
-        let object = names::name_of(self.payload_annotations(kind, id));
+        let name = names::name_of(self.payload_annotations(object));
         let conceal = |service: String| {
-            if self.is_outsider(object, &service) {
+            if self.is_outsider(name, &service) {
                 "(outside its stack)".to_owned()
             } else {
                 service
             }
         };
-        let users = self.users_of(kind, id).filter(|user| {
+        let users = self.users_of(object).filter(|user| {
             !self.has_safe_secrets()
-                || matches!(user, User::Service(_)) && self.still_needs(user, (kind, id))
+                || matches!(user, User::Service(_)) && self.still_needs(user, object)
         });
         let names = users.map(name_of_user);
         let mut names: Vec<_> = names.map(conceal).collect();

@@ -2,10 +2,8 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use waxseal_secrets::Kind;
-
 use crate::{
-    Change, Refusal, SOURCES_LEVEL, State,
+    Change, PayloadId, Refusal, SOURCES_LEVEL, State,
     access::GrantKind,
     apply::effect::Effect,
     objects::{
@@ -125,7 +123,7 @@ impl State {
 
     /// Returns `None` if the secret has no version to mark.
     fn with_generated_marks(&self, secret: &Secret) -> Option<Secret> {
-        let (kind, id) = (Kind::Secret, secret.id.as_str());
+        let object = PayloadId::secret(&secret.id);
         let has_first_origin = secret
             .origin
             .as_ref()
@@ -137,12 +135,12 @@ impl State {
         }
         let mut secret = secret.clone();
         for record in &mut secret.history.as_mut()?.versions {
-            let data = self.version_data(kind, id, record.number)?;
+            let data = self.version_data(object, record.number)?;
             let is_supplied = record.deployed || record.created_by.starts_with("source ");
             record.was_generated = !is_supplied
                 && GeneratedValue::could_be(&data)
-                && self.earlier_versions.get(id, DIGEST_SLOT).is_some()
-                && self.compare_supplied(kind, id, &data) == Supplied::Changed;
+                && self.earlier_versions.get(object.id, DIGEST_SLOT).is_some()
+                && self.compare_supplied(object, &data) == Supplied::Changed;
             record.is_guessed = record.was_generated;
         }
         secret.has_generated_values().then_some(secret)
@@ -158,7 +156,7 @@ impl State {
         if let Some(retained) = &retained {
             self.check_retention_limit(&retained.name)?;
         }
-        let effect = self.remove_payload(Kind::Secret, id)?;
+        let effect = self.remove_payload(PayloadId::secret(id))?;
         let retained = retained.map(|it| (it.name.to_ascii_lowercase(), it));
         self.sources.retained.extend(retained);
         Ok(effect)
@@ -170,7 +168,7 @@ impl State {
             .get(id)
             .filter(|it| it.object.has_generated_values())?;
         let secret = &stored.object;
-        let annotations = self.payload_annotations(Kind::Secret, id);
+        let annotations = self.payload_annotations(PayloadId::secret(id));
         let stack = annotations
             .filter(|_| self.has_safe_secrets())
             .and_then(|it| it.labels.get(STACK_LABEL));
@@ -249,7 +247,7 @@ impl State {
         let effect = match op.secret_id.as_str() {
             "" if until.is_none() => return Err(Refusal::not_found("secret", &op.name)),
             "" => erasure(true),
-            id => self.remove_payload(Kind::Secret, id)?,
+            id => self.remove_payload(PayloadId::secret(id))?,
         };
         self.sources.retained.remove(&op.name.to_ascii_lowercase());
         Ok(effect)

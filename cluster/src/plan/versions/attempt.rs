@@ -3,9 +3,9 @@
 use time::OffsetDateTime;
 use waxseal_secrets::OnFailure;
 
-use super::{Object, ServiceView};
+use super::ServiceView;
 use crate::{
-    date_time, held_version,
+    PayloadId, date_time, held_version,
     objects::{ReceivedChange, Task, VersionHistory, VersionRecord},
     versions::{last_received_change, objects_of},
 };
@@ -15,22 +15,22 @@ use crate::{
 pub(super) struct Attempt<'a> {
     pub(super) view: &'a ServiceView<'a>,
     pub(super) task: &'a Task,
-    pub(super) object: Object<'a>,
+    pub(super) object: PayloadId<'a>,
     pub(super) history: &'a VersionHistory,
     pub(super) version: &'a VersionRecord,
 }
 
 impl<'a> ServiceView<'a> {
     /// Returns `None` if the task doesn't use the object, or its version isn't in the history.
-    pub(super) fn attempt(&'a self, task: &'a Task, object: Object<'_>) -> Option<Attempt<'a>> {
-        let object @ (kind, id) = objects_of(task).find(|it| *it == object)?;
-        let history = self.state.history(kind, id)?;
+    pub(super) fn attempt(&'a self, task: &'a Task, object: PayloadId<'_>) -> Option<Attempt<'a>> {
+        let object = objects_of(task).find(|it| *it == object)?;
+        let history = self.state.history(object)?;
         Some(Attempt {
             view: self,
             task,
             object,
             history,
-            version: history.version(held_version(task, id))?,
+            version: history.version(held_version(task, object.id))?,
         })
     }
 
@@ -41,7 +41,7 @@ impl<'a> ServiceView<'a> {
     /// Returns the service's attempts with an object's current version.
     pub(super) fn current_attempts(
         &'a self,
-        object: Object<'_>,
+        object: PayloadId<'_>,
     ) -> impl Iterator<Item = Attempt<'a>> {
         let attempts = self.tasks().filter_map(move |it| self.attempt(it, object));
         attempts.filter(Attempt::is_current)
@@ -54,7 +54,7 @@ impl Attempt<'_> {
     }
 
     pub(super) fn change(&self) -> Option<ReceivedChange> {
-        last_received_change(self.view.state, self.task, self.object.1)
+        last_received_change(self.view.state, self.task, self.object.id)
     }
 
     /// Returns when the version arrived, or `None` if the task started with it.

@@ -1,11 +1,11 @@
 //! Decides whether and how a task gets the current versions. Plans and status output share this
 //! logic.
 
-use waxseal_secrets::{Kind, Mode, OnFailure};
+use waxseal_secrets::{Mode, OnFailure};
 
 use super::{ServiceView, resumes_update};
 use crate::{
-    State, held_version,
+    PayloadId, State, held_version,
     objects::{
         Availability, NodeState, Service, Task, TaskState, VersionHistory,
         nodes::{has_availability, node_state},
@@ -65,18 +65,18 @@ impl DeliveryState {
 }
 
 /// Returns the delivery state for one secret or config of a task that hasn't terminated.
-pub fn delivery_state(state: &State, task: &Task, kind: Kind, id: &str) -> DeliveryState {
+pub fn delivery_state(state: &State, task: &Task, object: PayloadId<'_>) -> DeliveryState {
     let blockers = state.overwrite_blockers(task);
-    let current = state.current_version(kind, id);
-    let may_change = wanted_version(task, id) != current
+    let current = state.current_version(object);
+    let may_change = wanted_version(task, object.id) != current
         || state.is_unchecked(task)
         || has_unverified_files(task)
         || state.order_for_node(task).0 != 0
             && !is_confirmed(task)
             && order_problem(task).is_none()
             && can_change(state, task);
-    let is_blocked = blockers.iter().any(|(_, blocked, _)| *blocked == id);
-    if held_version(task, id) == current && !may_change && !is_blocked {
+    let is_blocked = blockers.iter().any(|(blocked, _)| blocked.id == object.id);
+    if held_version(task, object.id) == current && !may_change && !is_blocked {
         let has_files = observed_state(task) == TaskState::Running
             || order_number(task) != 0 && is_confirmed(task);
         return if has_files {
@@ -216,18 +216,18 @@ impl ServiceView<'_> {
 
     /// Calls `test` with the history of each of a task's files, and the version that the task has.
     pub(super) fn any_file(&self, task: &Task, test: fn(&VersionHistory, u64) -> bool) -> bool {
-        objects_of(task).any(|(kind, id)| {
-            (self.state.history(kind, id)).is_some_and(|it| test(it, held_version(task, id)))
+        objects_of(task).any(|object| {
+            (self.state.history(object)).is_some_and(|it| test(it, held_version(task, object.id)))
         })
     }
 
     /// Returns true if a current version was rejected and the task doesn't have it yet.
     fn is_held_back(&self, task: &Task) -> bool {
-        objects_of(task).any(|object @ (kind, id)| {
-            let current = self.state.history(kind, id).and_then(|it| it.current());
+        objects_of(task).any(|object| {
+            let current = self.state.history(object).and_then(|it| it.current());
             current.is_some_and(|it| {
                 it.is_rejected()
-                    && held_version(task, id) != it.number
+                    && held_version(task, object.id) != it.number
                     && self.on_failure(object, it) != OnFailure::Continue
             })
         })

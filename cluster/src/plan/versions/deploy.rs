@@ -10,11 +10,11 @@ use std::collections::BTreeSet;
 use time::{Duration, OffsetDateTime};
 
 use super::{
-    Attempt, DeliveryState, Object, ServiceView, delivery_state, last_received_change,
-    monitoring_left, objects_of_service, pending_rejection,
+    Attempt, DeliveryState, ServiceView, delivery_state, last_received_change, monitoring_left,
+    objects_of_service, pending_rejection,
 };
 use crate::{
-    State,
+    PayloadId, State,
     objects::{
         Service, Task, TaskState, UpdateStatus, VersionHistory, tasks::is_job,
         update_status::State as UpdateState,
@@ -40,7 +40,7 @@ const DEPLOY_QUIET_TIME: Duration = Duration::seconds(2);
 const SERVICE_UPDATE_TIMEOUT: Duration = Duration::MINUTE;
 
 /// A secret or config, with its history.
-pub(super) type File<'a> = (Object<'a>, &'a VersionHistory);
+pub(super) type File<'a> = (PayloadId<'a>, &'a VersionHistory);
 
 /// Returns when the rollout may start, if a deploy just changed one of the service's files.
 pub(crate) fn deploy_settles_at(
@@ -49,15 +49,15 @@ pub(crate) fn deploy_settles_at(
     now: OffsetDateTime,
 ) -> Option<OffsetDateTime> {
     let updated_at = opt_date_time(service.meta().updated_at.as_ref());
-    let ends = objects_of_service(service).filter_map(|(kind, id)| {
-        let history = state.history(kind, id)?;
+    let ends = objects_of_service(service).filter_map(|object| {
+        let history = state.history(object)?;
         let created_at = history
             .current()
             .and_then(|it| it.created_at.filter(|_| it.deployed));
         // Ignore times far in the future, which come from an incorrect clock.
         let deployed_at = opt_date_time(history.reverted_at.or(created_at).as_ref())
             .filter(|at| *at < after(now, DEPLOY_QUIET_TIME))?;
-        let is_in_stack = || ServiceView::new(state, service).is_in_stack((kind, id));
+        let is_in_stack = || ServiceView::new(state, service).is_in_stack(object);
         let wait = if updated_at < Some(deployed_at) && is_in_stack() {
             SERVICE_UPDATE_TIMEOUT
         } else {
@@ -133,9 +133,9 @@ impl<'a> ServiceView<'a> {
     }
 
     /// Returns true if the service belongs to the stack that deploys a secret or config.
-    pub(super) fn is_in_stack(&self, (kind, id): Object<'_>) -> bool {
+    pub(super) fn is_in_stack(&self, object: PayloadId<'_>) -> bool {
         stack_of(self.service.spec().annotations.as_ref())
-            == stack_of(self.state.payload_annotations(kind, id))
+            == stack_of(self.state.payload_annotations(object))
     }
 
     /// Returns the files that were just deployed with this service, but that only other stacks use.
@@ -148,7 +148,7 @@ impl<'a> ServiceView<'a> {
         let is_safe = state.cluster().is_some_and(|it| it.safe_rollouts);
         let all = (is_recent && is_safe).then(|| state.versioned());
         all.into_iter().flatten().filter_map(move |object| {
-            let history = state.history(object.0, object.1);
+            let history = state.history(object);
             let history =
                 history.filter(|it| self.was_deployed_with(it) && self.is_in_stack(object))?;
             let users = || ServiceView::users(state, object).filter(|it| it.uses(object));
@@ -163,8 +163,8 @@ impl<'a> ServiceView<'a> {
         history.deployed_in > self.service.previous_spec_changed
     }
 
-    pub(super) fn is_newer_than(&self, (kind, id): Object<'_>) -> bool {
-        self.service.spec_changed > version_of(self.state.payload_meta(kind, id))
+    pub(super) fn is_newer_than(&self, object: PayloadId<'_>) -> bool {
+        self.service.spec_changed > version_of(self.state.payload_meta(object))
     }
 
     /// Returns the files that a deploy supplied for a safe rollout. It omits a failed file once the
@@ -183,11 +183,12 @@ impl<'a> ServiceView<'a> {
     }
 
     /// Explains why a deployed file was rejected, unless it is about to be retried.
-    fn deploy_failure(&self, file @ ((kind, id), history): File<'_>) -> Option<String> {
+    fn deploy_failure(&self, file @ (object, history): File<'_>) -> Option<String> {
+        let kind = object.kind;
         if !has_failed(history) || self.is_retry_due(file) {
             return None;
         }
-        let name = &self.state.payload_annotations(kind, id)?.name;
+        let name = &self.state.payload_annotations(object)?.name;
         if history.rolled_back_manually().is_some() {
             return Some(format!(
                 "an operator rolled back the new version of {kind} {name}"
@@ -220,8 +221,9 @@ impl<'a> ServiceView<'a> {
 
     /// Explains why tasks can't get a deployed file until an operator acts.
     fn obstacle(&self, file: File<'_>, now: OffsetDateTime) -> Option<String> {
-        let (object @ (kind, id), history) = file;
-        let name = &self.state.payload_annotations(kind, id)?.name;
+        let (object, history) = file;
+        let kind = object.kind;
+        let name = &self.state.payload_annotations(object)?.name;
         // If the leader is about to reject the version, the client waits for that result.
         let casualty = (self.casualty(object, now))
             .filter(|_| pending_rejection(self.state, object).is_none());
@@ -229,7 +231,7 @@ impl<'a> ServiceView<'a> {
             let reason = casualty.describe_casualty();
             return Some(format!("{kind} {name} has changed, but {reason}"));
         }
-        let is_blocked = |task: &Task| match delivery_state(self.state, task, kind, id) {
+        let is_blocked = |task: &Task| match delivery_state(self.state, task, object) {
             DeliveryState::Paused | DeliveryState::Newer => true,
             DeliveryState::Unable | DeliveryState::NodePaused => {
                 !is_job(self.service) && self.has_current_spec(task)
@@ -263,7 +265,7 @@ impl<'a> ServiceView<'a> {
         }
         has_failed(history)
             || (history.current()).is_some_and(|it| self.is_on_trial(object, it))
-            || self.blamed(Attempt::is_current).contains_key(object.1)
+            || self.blamed(Attempt::is_current).contains_key(object.id)
             || !self.unjudged_exits(object).is_empty()
     }
 
@@ -275,19 +277,18 @@ impl<'a> ServiceView<'a> {
     }
 
     fn is_unverified(&self, task: &Task, file: File<'_>, now: OffsetDateTime) -> bool {
-        let ((kind, id), history) = file;
-        if !objects_of(task).any(|it| it == (kind, id)) {
+        let (object, history) = file;
+        if !objects_of(task).any(|it| it == object) {
             return false;
         }
         if observed_state(task) != TaskState::Running {
-            return last_received_change(self.state, task, id)
+            return last_received_change(self.state, task, object.id)
                 .is_some_and(|it| it.previous != history.present);
         }
-        match delivery_state(self.state, task, kind, id) {
+        match delivery_state(self.state, task, object) {
             DeliveryState::InPlace | DeliveryState::Replaced => true,
             DeliveryState::Offline | DeliveryState::Waiting => true,
-            _ => monitoring_left(self.state, task, (kind, id), now)
-                .is_some_and(Duration::is_positive),
+            _ => monitoring_left(self.state, task, object, now).is_some_and(Duration::is_positive),
         }
     }
 }

@@ -6,11 +6,11 @@ use time::Duration;
 use waxseal_secrets::{Kind, Mode, OnFailure};
 
 use super::{
-    Attempt, Object, ServiceView,
+    Attempt, ServiceView,
     evidence::{Evidence, Outcome, outcome},
 };
 use crate::{
-    State,
+    PayloadId, State,
     objects::{
         ChangeVersions, Rejection, Task, VersionChange, VersionHistory, command::Op,
         update_config::FailureAction, version_change::Change, version_record::Rollout,
@@ -33,19 +33,18 @@ pub(crate) fn awaits_verdict(state: &State, task: &Task) -> bool {
     let view = ServiceView::from_task(state, task).filter(|_| exited_on_its_own(task));
     view.is_some_and(|view| {
         view.attempts(task).any(|it| {
-            let (kind, id) = it.object;
             (it.blame().is_some() && it.can_be_rejected() || view.is_unjudged(task, it.object))
                 && state
-                    .services_using(kind, id)
+                    .services_using(it.object)
                     .any(|it| it == view.service.id)
         })
     })
 }
 
 /// Returns the reason if the leader is about to reject an object's current version.
-pub fn pending_rejection(state: &State, object: Object<'_>) -> Option<(String, Rejection)> {
+pub fn pending_rejection(state: &State, object: PayloadId<'_>) -> Option<(String, Rejection)> {
     ServiceView::users(state, object).find_map(|view| {
-        let (Attempt { task, .. }, _) = view.blamed(Attempt::is_current).remove(object.1)?;
+        let (Attempt { task, .. }, _) = view.blamed(Attempt::is_current).remove(object.id)?;
         Some((describe_failure(task), Rejection::from_task(task)))
     })
 }
@@ -71,13 +70,13 @@ pub(super) fn command(changes: impl IntoIterator<Item = VersionChange>) -> Optio
 }
 
 pub(super) fn version_change(
-    (kind, id): Object<'_>,
+    object: PayloadId<'_>,
     history: &VersionHistory,
     change: Change,
 ) -> VersionChange {
     VersionChange {
-        object_id: id.to_owned(),
-        is_config: kind == Kind::Config,
+        object_id: object.id.to_owned(),
+        is_config: object.kind == Kind::Config,
         expected: history.present,
         change: Some(change),
         ..VersionChange::default()
@@ -110,7 +109,7 @@ impl<'a> ServiceView<'a> {
         let mut blamed = self.blamed(Attempt::is_current);
         for (attempt, action) in blamed.clone().into_values() {
             for other in attempt.companions() {
-                blamed.entry(other.object.1).or_insert((other, action));
+                blamed.entry(other.object.id).or_insert((other, action));
             }
         }
         // Safe rollouts are rolled back even if the task also received an unrelated change that
@@ -132,15 +131,15 @@ impl<'a> ServiceView<'a> {
         let exited = self.tasks().filter(|it| exited_on_its_own(it));
         let attempts = exited.flat_map(|it| self.attempts(it)).filter(is_relevant);
         attempts
-            .filter_map(|it| Some((it.object.1, (it, it.blame()?))))
+            .filter_map(|it| Some((it.object.id, (it, it.blame()?))))
             .collect()
     }
 
     /// Returns an object's history if this service's failures may change it. Otherwise, a deployer
     /// could make a task fail in order to undo the rotation of a secret that it doesn't own.
-    pub(super) fn history_to_judge(&self, (kind, id): Object<'_>) -> Option<&'a VersionHistory> {
-        let history = self.state.history(kind, id)?;
-        let name = &self.state.payload_annotations(kind, id)?.name;
+    pub(super) fn history_to_judge(&self, object: PayloadId<'_>) -> Option<&'a VersionHistory> {
+        let history = self.state.history(object)?;
+        let name = &self.state.payload_annotations(object)?.name;
         (!self.state.is_foreign_to(self.service.spec.as_ref()?, name)).then_some(history)
     }
 }
@@ -196,13 +195,15 @@ impl<'a> Attempt<'a> {
             let history = self.view.history_to_judge(object)?;
             let version = (history.current()).filter(|it| it.began() == self.version.began())?;
             let is_related = version.rollout() == Rollout::Safe
-                || group(self.object.1).is_some_and(|it| Some(it) == group(object.1));
-            (object.0 == self.object.0 && is_related && self.can_be_rejected()).then_some(Attempt {
-                object,
-                history,
-                version,
-                ..self
-            })
+                || group(self.object.id).is_some_and(|it| Some(it) == group(object.id));
+            (object.kind == self.object.kind && is_related && self.can_be_rejected()).then_some(
+                Attempt {
+                    object,
+                    history,
+                    version,
+                    ..self
+                },
+            )
         })
     }
 

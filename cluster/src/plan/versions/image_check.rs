@@ -6,9 +6,9 @@
 
 use time::OffsetDateTime;
 
-use super::{Object, ServiceView, last_received_change, monitoring_left};
+use super::{ServiceView, last_received_change, monitoring_left};
 use crate::{
-    State, is_final,
+    PayloadId, State, is_final,
     objects::{Task, VersionRecord},
     plan::{
         images::{has_unreported_check, stored_check},
@@ -22,11 +22,11 @@ use crate::{
 pub fn image_check_problem<'a>(
     state: &State,
     task: &'a Task,
-    object: Object<'_>,
+    object: PayloadId<'_>,
 ) -> Option<&'a str> {
     let check = stored_check(task).filter(|it| !it.problem.is_empty())?;
     let view = ServiceView::from_task(state, task)?;
-    let is_current = wanted_version(task, object.1) == state.current_version(object.0, object.1);
+    let is_current = wanted_version(task, object.id) == state.current_version(object);
     (is_current && view.needs_image_check(task, object)).then_some(&check.problem)
 }
 
@@ -40,14 +40,14 @@ impl<'a> ServiceView<'a> {
 
     /// Returns true if a task exited with an object's current version before its image was looked
     /// up. The lookup determines whether it exited within its monitoring period.
-    pub(super) fn is_unjudged(&self, task: &Task, (kind, id): Object<'_>) -> bool {
+    pub(super) fn is_unjudged(&self, task: &Task, object: PayloadId<'_>) -> bool {
         exited_on_its_own(task)
             && stored_check(task).is_none()
-            && wanted_version(task, id) == self.state.current_version(kind, id)
-            && self.needs_image_check(task, (kind, id))
+            && wanted_version(task, object.id) == self.state.current_version(object)
+            && self.needs_image_check(task, object)
     }
 
-    pub(super) fn unjudged_exits(&self, object: Object<'_>) -> Vec<&'a Task> {
+    pub(super) fn unjudged_exits(&self, object: PayloadId<'_>) -> Vec<&'a Task> {
         let users = self
             .tasks()
             .filter(|task| objects_of(task).any(|it| it == object));
@@ -66,16 +66,16 @@ impl<'a> ServiceView<'a> {
 
     /// Returns true if an object's safe rollout monitors a task and must read the task's image to
     /// determine the monitoring period.
-    fn needs_image_check(&self, task: &Task, (kind, id): Object<'_>) -> bool {
+    fn needs_image_check(&self, task: &Task, object: PayloadId<'_>) -> bool {
         let is_watched = |version: &VersionRecord| {
-            let change = || last_received_change(self.state, task, id);
+            let change = || last_received_change(self.state, task, object.id);
             version.is_safe()
                 && !self.overrides("monitor", version)
-                && (self.is_on_trial((kind, id), version)
+                && (self.is_on_trial(object, version)
                     || change().is_some_and(|it| it.previous != version.number))
         };
-        let history = self.state.history(kind, id);
-        (history.and_then(|it| it.version(wanted_version(task, id)))).is_some_and(is_watched)
+        let history = self.state.history(object);
+        (history.and_then(|it| it.version(wanted_version(task, object.id)))).is_some_and(is_watched)
             && (!is_final(task) || exited_on_its_own(task))
             && has_unreported_check(self.state, task)
     }

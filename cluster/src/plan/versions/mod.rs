@@ -23,7 +23,7 @@ mod trial;
 use std::collections::BTreeSet;
 
 use time::OffsetDateTime;
-use waxseal_secrets::{FollowingError, Kind, RolloutPolicy};
+use waxseal_secrets::{FollowingError, RolloutPolicy};
 
 use self::attempt::Attempt;
 pub use self::{
@@ -51,7 +51,7 @@ use super::{
     times::{after, earlier, opt_date_time, to_signed_duration},
 };
 use crate::{
-    Refusal, State, is_final,
+    PayloadId, Refusal, State, is_final,
     objects::{
         OrderVersions, Service, ServiceSpec, Task, TaskState, command::Op, references::payloads_of,
         tasks::is_wanted,
@@ -59,9 +59,6 @@ use crate::{
     observed_state, version_of,
     versions::{held_versions, is_confirmed, last_received_change, order_problem, report_of},
 };
-
-/// A secret or config, by kind and ID.
-type Object<'a> = (Kind, &'a str);
 
 /// The commands that are due, and when to plan again.
 #[derive(Debug, Default)]
@@ -91,7 +88,7 @@ pub fn check_version_labels(spec: &ServiceSpec) -> Result<(), Refusal> {
 
 /// Plans which tasks get new versions now.
 pub fn plan_versions(state: &State, contacts: Contacts<'_>, now: OffsetDateTime) -> VersionPlan {
-    let users = (state.versioned()).flat_map(|(kind, id)| state.services_using(kind, id));
+    let users = (state.versioned()).flat_map(|object| state.services_using(object));
     let services: Vec<_> = ServiceView::from_ids(state, users).collect();
     // Handle failures first, and one at a time, because each affects all services. Reject earlier
     // versions before current ones, so that a rollback doesn't land on a bad version.
@@ -122,11 +119,11 @@ pub fn plan_versions(state: &State, contacts: Contacts<'_>, now: OffsetDateTime)
 /// recently than the service, or a task must be replaced because a store has invalidated its value.
 pub(super) fn resumes_update(state: &State, service: &Service) -> bool {
     let changed = version_of(service.meta.as_ref());
-    objects_of_service(service).any(|(kind, id)| version_of(state.payload_meta(kind, id)) > changed)
+    objects_of_service(service).any(|object| version_of(state.payload_meta(object)) > changed)
         || ServiceView::new(state, service).has_urgent_replacement()
 }
 
-fn objects_of_service(service: &Service) -> impl Iterator<Item = Object<'_>> {
+fn objects_of_service(service: &Service) -> impl Iterator<Item = PayloadId<'_>> {
     payloads_of(service.spec().task())
 }
 
@@ -166,17 +163,17 @@ impl<'a> ServiceView<'a> {
     }
 
     /// Returns the services whose specs or tasks use an object.
-    fn users(state: &'a State, (kind, id): Object<'a>) -> impl Iterator<Item = Self> {
-        Self::from_ids(state, state.services_using(kind, id))
+    fn users(state: &'a State, object: PayloadId<'a>) -> impl Iterator<Item = Self> {
+        Self::from_ids(state, state.services_using(object))
     }
 
     /// Returns the services whose specs use an object, and whose failures may reject its versions.
-    fn judges(state: &'a State, object: Object<'a>) -> impl Iterator<Item = Self> {
+    fn judges(state: &'a State, object: PayloadId<'a>) -> impl Iterator<Item = Self> {
         let users = Self::users(state, object);
         users.filter(move |it| it.uses(object) && it.history_to_judge(object).is_some())
     }
 
-    fn uses(&self, object: Object<'_>) -> bool {
+    fn uses(&self, object: PayloadId<'_>) -> bool {
         objects_of_service(self.service).any(|it| it == object)
     }
 

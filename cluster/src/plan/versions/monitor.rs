@@ -4,11 +4,11 @@ use time::{Duration, OffsetDateTime};
 use waxseal_secrets::{Mode, OnFailure};
 
 use super::{
-    Attempt, Object, ServiceView, delivery_state::is_reachable, image_check_millis, is_pinned,
+    Attempt, ServiceView, delivery_state::is_reachable, image_check_millis, is_pinned,
     to_signed_duration,
 };
 use crate::{
-    State,
+    PayloadId, State,
     objects::{
         HealthConfig, Task, TaskState, UpdateConfig, VersionRecord, tasks::is_wanted,
         version_record::Rollout,
@@ -53,7 +53,7 @@ fn declared_check_time(task: &Task) -> Duration {
 pub fn monitoring_left(
     state: &State,
     task: &Task,
-    object: Object<'_>,
+    object: PayloadId<'_>,
     now: OffsetDateTime,
 ) -> Option<Duration> {
     let view = ServiceView::from_task(state, task).filter(|_| is_wanted(task))?;
@@ -90,8 +90,8 @@ impl ServiceView<'_> {
     }
 
     /// Returns what happens if one of the service's tasks fails with a version.
-    pub(super) fn on_failure(&self, (kind, id): Object<'_>, version: &VersionRecord) -> OnFailure {
-        let valid_from = self.state.history(kind, id).map_or(0, |it| it.valid_from);
+    pub(super) fn on_failure(&self, object: PayloadId<'_>, version: &VersionRecord) -> OnFailure {
+        let valid_from = self.state.history(object).map_or(0, |it| it.valid_from);
         // A pinned service's new tasks get the version too, so a safe rollout watches them.
         if self.rules.mode == Mode::Pin && !version.is_safe() || version.number <= valid_from {
             OnFailure::Continue

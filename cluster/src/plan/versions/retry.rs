@@ -47,7 +47,7 @@ impl ServiceView<'_> {
         plan: &mut VersionPlan,
     ) -> Option<Op> {
         let due = self.files().filter(|it| self.retries(*it));
-        let due: BTreeMap<_, _> = due.map(|file| (file.0.1, file)).collect();
+        let due: BTreeMap<_, _> = due.map(|file| (file.0.id, file)).collect();
         let retry = command(due.into_values().map(|(object, history)| {
             version_change(object, history, Change::Retry(history.requested()))
         }))?;
@@ -62,7 +62,7 @@ impl ServiceView<'_> {
             && ServiceView::judges(self.state, object).any(|it| it.retries(file))
     }
 
-    fn retries(&self, (object @ (kind, id), history): File<'_>) -> bool {
+    fn retries(&self, (object, history): File<'_>) -> bool {
         let Some(failure) = retriable_failure(history) else {
             return false;
         };
@@ -73,7 +73,7 @@ impl ServiceView<'_> {
                 && (other.versions.iter()).any(|it| it.failed_task().as_ref() == Some(&failure))
         });
         // A rejection changes the object's version, so a deploy causes at most one retry.
-        let is_redeployed = history.deployed_in == version_of(self.state.payload_meta(kind, id));
+        let is_redeployed = history.deployed_in == version_of(self.state.payload_meta(object));
         let is_updated = self.was_deployed_with(history) && self.is_newer_than(object)
             || !self.is_in_stack(object);
         // Only a safe deploy reports a rolled-back file, so any other deploy must try it again.

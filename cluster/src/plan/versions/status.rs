@@ -3,14 +3,14 @@
 use time::{Duration, OffsetDateTime};
 
 use super::{
-    Attempt, DeliveryState, Object, ServiceView,
+    Attempt, DeliveryState, ServiceView,
     delivery_state::{delivery_state, is_reachable, is_replaced},
     evidence::Evidence,
     failure::describe_failure,
     tasks_awaiting_trial,
 };
 use crate::{
-    State, is_final,
+    PayloadId, State, is_final,
     objects::{Service, Task, TaskOrigin, tasks::is_wanted},
     plan::{
         task::{created_at, status_time},
@@ -51,7 +51,7 @@ pub struct RolloutStatus<'a> {
 pub fn exclusion(
     state: &State,
     task: &Task,
-    object: Object<'_>,
+    object: PayloadId<'_>,
     now: OffsetDateTime,
 ) -> Option<Exclusion> {
     let Some(view) = ServiceView::from_task(state, task).filter(|_| is_wanted(task)) else {
@@ -76,12 +76,12 @@ fn is_replacement(task: &Task) -> bool {
 /// Summarizes the rollout in the services whose tasks `is_visible` selects.
 pub fn rollout_status<'a>(
     state: &'a State,
-    object @ (kind, id): Object<'a>,
+    object: PayloadId<'a>,
     now: OffsetDateTime,
     is_visible: impl Fn(&Task) -> bool,
 ) -> RolloutStatus<'a> {
     let (mut status, mut has_survivor, mut untested) = (RolloutStatus::default(), false, None);
-    let current = state.history(kind, id).and_then(|it| it.current());
+    let current = state.history(object).and_then(|it| it.current());
     for view in ServiceView::users(state, object).filter(|it| it.tasks().any(&is_visible)) {
         let against = (view.recent_attempts(object)).find(|it| it.evidence() == Evidence::Against);
         let mut failure = against.map(|it| describe_failure(it.task));
@@ -119,13 +119,13 @@ pub fn rollout_status<'a>(
 
 impl<'a> ServiceView<'a> {
     /// Returns the attempts with the current version that ended after an operator last chose it.
-    fn recent_attempts(&'a self, object: Object<'_>) -> impl Iterator<Item = Attempt<'a>> {
+    fn recent_attempts(&'a self, object: PayloadId<'_>) -> impl Iterator<Item = Attempt<'a>> {
         (self.current_attempts(object)).filter(|it| status_time(it.task) >= it.chosen_at())
     }
 
     /// Returns true if a task's replica is failing and has used up its tries with the current
     /// version.
-    fn keeps_failing(&self, task: &Task, object: Object<'_>, now: OffsetDateTime) -> bool {
+    fn keeps_failing(&self, task: &Task, object: PayloadId<'_>, now: OffsetDateTime) -> bool {
         let attempt = self.attempt(task, object).filter(Attempt::is_current);
         let since = attempt.map(|it| it.version.began().max(it.chosen_at()));
         let streak = self.streak_after(task, Some(now));
@@ -135,7 +135,7 @@ impl<'a> ServiceView<'a> {
             && self.has_current_spec(task)
     }
 
-    fn awaited_restarts(&self, object: Object<'_>, now: OffsetDateTime) -> usize {
+    fn awaited_restarts(&self, object: PayloadId<'_>, now: OffsetDateTime) -> usize {
         let tasks = self.restarting(object).into_iter();
         tasks
             .filter(|it| !self.keeps_failing(it, object, now))
@@ -146,7 +146,7 @@ impl<'a> ServiceView<'a> {
     /// with that version or is still going to try it.
     pub(super) fn casualty(
         &'a self,
-        object: Object<'_>,
+        object: PayloadId<'_>,
         now: OffsetDateTime,
     ) -> Option<Attempt<'a>> {
         let casualty = self.recent_attempts(object).find(|it| {
@@ -160,7 +160,7 @@ impl<'a> ServiceView<'a> {
         let held_back = tasks_awaiting_trial(self.state, self.service);
         let may_survive = |task: &Task| {
             exclusion(self.state, task, object, now).is_none()
-                && match delivery_state(self.state, task, object.0, object.1) {
+                && match delivery_state(self.state, task, object) {
                     DeliveryState::Waiting => !held_back.contains(task.id.as_str()),
                     state => state == DeliveryState::Current || state.is_pending(),
                 }

@@ -59,12 +59,15 @@ pub(crate) fn inherited_versions(
     }
     let shared = objects_of(new).filter(|object| objects_of(old).any(|other| other == *object));
     // Unchanged objects are included, because they can change before the task is assigned.
-    let previous = shared.map(|object @ (_, id)| {
+    let previous = shared.map(|object| {
         let is_unproven = observed_state(old) < TaskState::Starting
             || (view.attempt(old, object))
                 .is_some_and(|it| it.version.is_rejected() || it.evidence() == Evidence::Deferred);
-        let earlier = last_received_change(state, old, id).filter(|_| is_unproven);
-        (id, earlier.map_or(held_version(old, id), |it| it.previous))
+        let earlier = last_received_change(state, old, object.id).filter(|_| is_unproven);
+        (
+            object.id,
+            earlier.map_or(held_version(old, object.id), |it| it.previous),
+        )
     });
     let previous: BTreeMap<&str, u64> = previous.collect();
     let received = previous.into_iter().map(|(id, previous)| ReceivedChange {
@@ -129,7 +132,8 @@ pub(crate) fn caused_update(state: &State, service: &Service, failed: &Task) -> 
     }
     state.tasks_of_service(&service.id).any(|other| {
         (other.slot, &other.spec) == (failed.slot, &failed.spec)
-            && objects_of(failed).any(|(_, id)| held_version(other, id) != held_version(failed, id))
+            && objects_of(failed)
+                .any(|object| held_version(other, object.id) != held_version(failed, object.id))
     })
 }
 

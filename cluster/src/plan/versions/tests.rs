@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::{
+    PayloadId,
     objects::{
         ChangeVersions, Node, NodeState, ReportTasks, TaskReport, TaskStatus, UpdateService,
         VersionChange, VersionReport, nodes::PLUGIN_VERSIONS, task_change, version_change::Change,
@@ -162,7 +163,7 @@ fn a_failure_stops_the_change_or_takes_it_back() {
         reports(&mut state, "t1", 1001, TaskState::Running);
         reports(&mut state, "t1", 1003, TaskState::Failed);
         assert!(follows(&mut state, 1004).is_empty(), "{action}");
-        let history = state.history(Kind::Secret, "s1").unwrap();
+        let history = state.history(PayloadId::secret("s1")).unwrap();
         assert_eq!(history.present, present, "{action}");
         let problem = &history.versions.last().unwrap().problem;
         assert!(
@@ -197,7 +198,7 @@ fn new_labels_dont_apply_to_an_old_failure() {
     };
     run(&mut state, Op::UpdateService(op)).unwrap();
     follows(&mut state, 1003);
-    assert_eq!(state.current_version(Kind::Secret, "s1"), 2);
+    assert_eq!(state.current_version(PayloadId::secret("s1")), 2);
 }
 
 #[test]
@@ -242,12 +243,15 @@ fn a_failure_that_is_reported_late_is_judged_by_the_nodes_clock() {
         });
         state.apply(crate::testing::command(1030, op)).unwrap();
         assert_eq!(
-            pending_rejection(&state, (Kind::Secret, "s1")).is_some(),
+            pending_rejection(&state, PayloadId::secret("s1")).is_some(),
             is_rejected
         );
         follows(&mut state, 1030);
         assert_eq!(
-            state.history(Kind::Secret, "s1").unwrap().is_rejected(2),
+            state
+                .history(PayloadId::secret("s1"))
+                .unwrap()
+                .is_rejected(2),
             is_rejected
         );
     }

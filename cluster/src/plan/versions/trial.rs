@@ -10,13 +10,13 @@ use time::{Duration, OffsetDateTime};
 use waxseal_secrets::{Kind, OnFailure};
 
 use super::{
-    Attempt, DeliveryState, Object, ServiceView, VersionPlan,
+    Attempt, DeliveryState, ServiceView, VersionPlan,
     delivery_state::{is_node_paused, is_reachable, is_update_paused},
     evidence::{Evidence, Outcome, outcome},
     held_versions,
 };
 use crate::{
-    State, is_final,
+    PayloadId, State, is_final,
     objects::{
         Availability::Active,
         EndTrials, NodeState, Service, Task, TaskState, VersionHistory, VersionRecord,
@@ -104,12 +104,12 @@ pub(crate) fn tasks_awaiting_trial<'a>(
 /// Ends the trials of an object's current version that have passed.
 pub(super) fn end_trials(
     state: &State,
-    object @ (kind, id): Object<'_>,
+    object: PayloadId<'_>,
     contacts: Contacts<'_>,
     now: OffsetDateTime,
     plan: &mut VersionPlan,
 ) {
-    let current = state.history(kind, id).and_then(VersionHistory::current);
+    let current = state.history(object).and_then(VersionHistory::current);
     let Some(current) = current.filter(|it| !it.is_rejected()) else {
         return;
     };
@@ -127,8 +127,8 @@ pub(super) fn end_trials(
     }
     if !passed.is_empty() && !is_under_way {
         plan.ops.push(Op::EndTrials(EndTrials {
-            object_id: id.to_owned(),
-            is_config: kind == Kind::Config,
+            object_id: object.id.to_owned(),
+            is_config: object.kind == Kind::Config,
             version: current.number,
             service_ids: passed,
         }));
@@ -137,25 +137,25 @@ pub(super) fn end_trials(
 
 impl<'a> ServiceView<'a> {
     /// Returns true if one of the service's tasks still has to succeed with a version.
-    pub(super) fn is_on_trial(&self, object: Object<'_>, version: &VersionRecord) -> bool {
+    pub(super) fn is_on_trial(&self, object: PayloadId<'_>, version: &VersionRecord) -> bool {
         version.trials.contains(&self.service.id)
             && self.on_failure(object, version) != OnFailure::Continue
     }
 
     /// Returns true if a task lacks a version that is on trial in its service.
     pub(super) fn lacks_trial_version(&self, task: &Task) -> bool {
-        objects_of(task).any(|(kind, id)| {
-            self.version_on_trial((kind, id))
-                .is_some_and(|it| wanted_version(task, id) != it.number)
+        objects_of(task).any(|object| {
+            self.version_on_trial(object)
+                .is_some_and(|it| wanted_version(task, object.id) != it.number)
         })
     }
 
-    fn version_on_trial(&self, object @ (kind, id): Object<'_>) -> Option<&'a VersionRecord> {
-        let current = self.state.history(kind, id)?.current();
+    fn version_on_trial(&self, object: PayloadId<'_>) -> Option<&'a VersionRecord> {
+        let current = self.state.history(object)?.current();
         current.filter(|it| self.is_on_trial(object, it) && !it.is_rejected())
     }
 
-    fn trial(&self, object @ (_, id): Object<'_>) -> Option<Trial<'a>> {
+    fn trial(&self, object: PayloadId<'_>) -> Option<Trial<'a>> {
         let version = self.version_on_trial(object)?;
         let is_new = |task: &Task| Some(created_at(task)) >= version.began();
         let is_ended = |task: &Task| is_final(task) || !is_wanted(task);
@@ -168,7 +168,7 @@ impl<'a> ServiceView<'a> {
         let (mut trying, mut chosen, mut waiting) = (self.restarting(object), vec![], vec![]);
         let uses = |task: &&Task| objects_of(task).any(|it| it == object);
         for task in self.tasks().filter(uses) {
-            let is_ordered = wanted_version(task, id) == version.number;
+            let is_ordered = wanted_version(task, object.id) == version.number;
             let attempt = self.attempt(task, object).filter(Attempt::is_current);
             // An exit with 0 doesn't prove that the version works, so no other replica may take
             // over the trial.
@@ -221,13 +221,13 @@ impl<'a> ServiceView<'a> {
 
     /// Returns the failed tasks whose replacements will soon start with another version of an
     /// object, or will retry the same version.
-    pub(super) fn restarting(&self, object @ (kind, id): Object<'_>) -> Vec<&'a Task> {
+    pub(super) fn restarting(&self, object: PayloadId<'_>) -> Vec<&'a Task> {
         let mut tasks = tasks_awaiting_restart(self.state, self.service, MAX_RESTART_WAIT);
-        let current = self.state.history(kind, id).and_then(|it| it.current());
+        let current = self.state.history(object).and_then(|it| it.current());
         let retried_at = opt_date_time(current.and_then(|it| it.accepted_at.as_ref()));
         tasks.retain(|task| {
             let attempt = self.attempt(task, object);
-            let is_untried = held_version(task, id) != self.state.current_version(kind, id)
+            let is_untried = held_version(task, object.id) != self.state.current_version(object)
                 || attempt.is_some_and(|it| it.evidence() == Evidence::Deferred);
             let has_failed = observed_state(task) != TaskState::Complete
                 || held_versions(self.state, task).any(|(_, it)| it.is_rejected());
@@ -248,16 +248,20 @@ impl<'a> ServiceView<'a> {
 
     /// Returns true if a task was given any version that hasn't passed its trial.
     fn is_already_at_risk(&self, task: &Task) -> bool {
-        objects_of(task).any(|(kind, id)| {
-            let given = [wanted_version(task, id), held_version(task, id)].into_iter();
-            let mut versions = given.filter_map(|it| self.state.history(kind, id)?.version(it));
+        objects_of(task).any(|object| {
+            let given = [
+                wanted_version(task, object.id),
+                held_version(task, object.id),
+            ]
+            .into_iter();
+            let mut versions = given.filter_map(|it| self.state.history(object)?.version(it));
             versions.any(|it| it.trials.contains(&self.service.id))
         })
     }
 
     fn judge_trial(
         &self,
-        object: Object<'_>,
+        object: PayloadId<'_>,
         contacts: Contacts<'_>,
         now: OffsetDateTime,
         plan: &mut VersionPlan,

@@ -11,7 +11,7 @@ use prost_types::Timestamp;
 use waxseal_secrets::Kind;
 
 use crate::{
-    Refusal,
+    PayloadId, Refusal,
     objects::{
         Ban, Cluster, Config, LastUse, LimitedToken, Network, NetworkCursors, Node, Secret,
         Service, StateSnapshot, Task,
@@ -386,7 +386,9 @@ impl Restorer {
         let spec = secret.spec.as_mut().ok_or(malformed("secret"))?;
         let payload = Wiped::new(std::mem::take(&mut spec.data));
         let name = crate::objects::names::secret_name(&secret);
-        let taken = self.state.is_payload_taken(Kind::Secret, &secret.id, name);
+        let taken = self
+            .state
+            .is_payload_taken(PayloadId::secret(&secret.id), name);
         checked_id(&secret.id, taken, "secret")?;
         self.state.set_secret(secret, Some(&payload));
         Ok(())
@@ -400,7 +402,7 @@ impl Restorer {
         }
         for config in std::mem::take(&mut piece.configs) {
             let name = crate::objects::names::config_name(&config);
-            let taken = state.is_payload_taken(Kind::Config, &config.id, name);
+            let taken = state.is_payload_taken(PayloadId::config(&config.id), name);
             let id = checked_id(&config.id, taken, "config")?;
             state.set_config(&id, Some(config));
         }

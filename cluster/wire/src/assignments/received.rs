@@ -67,7 +67,7 @@ impl AssignedSet {
         &'a self,
         task: &'a Task,
     ) -> impl Iterator<Item = (&'a PayloadKey, &'a Arc<Payload>)> {
-        objects_of(task).flat_map(|(kind, id)| self.versions(kind, id, &task.id))
+        objects_of(task).flat_map(|object| self.versions(object.kind, object.id, &task.id))
     }
 
     /// Returns the task-specific version of an object, followed by the shared version.

@@ -11,7 +11,7 @@ use time::OffsetDateTime;
 use waxseal_secrets::Kind;
 
 use crate::{
-    Applied, Refusal, State,
+    Applied, PayloadId, Refusal, State,
     objects::{
         ConfineStack, Confinement, ContainerSpec, CreateNetwork, Network, NetworkAttachmentConfig,
         NetworkKey, NetworkKeys, NetworkSpec, PortConfig, ReleaseStack, ServiceSpec, SetUsePolicy,
@@ -124,9 +124,9 @@ fn publish(spec: &mut ServiceSpec, published_port: u32) -> &mut PortConfig {
     ports.last_mut().unwrap()
 }
 
-fn attach(spec: &mut ServiceSpec, kind: Kind, id: &str, name: &str) {
-    let mut both = service_spec("", &[(id, name)], &[(id, name)]);
-    match kind {
+fn attach(spec: &mut ServiceSpec, object: PayloadId<'_>, name: &str) {
+    let mut both = service_spec("", &[(object.id, name)], &[(object.id, name)]);
+    match object.kind {
         Kind::Secret => container(spec)
             .secrets
             .append(&mut container(&mut both).secrets),
@@ -224,7 +224,7 @@ fn follow(state: &mut State, commands: &str) -> Result<Applied, Refusal> {
             ["waxseal", kind, "allow", name] => {
                 let is_config = kind == "config";
                 let kind = [Kind::Secret, Kind::Config][usize::from(is_config)];
-                let mut policy = state.editable_policy(kind, name);
+                let mut policy = state.editable_policy(PayloadId::new(kind, name));
                 for (flag, value) in flags {
                     let names = match flag {
                         "stack" => &mut policy.stacks,

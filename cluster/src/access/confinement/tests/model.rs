@@ -10,6 +10,7 @@ use proptest::{collection::vec, prelude::*, sample::select, test_runner::RngSeed
 
 use super::*;
 use crate::{
+    PayloadId,
     objects::{
         ApiClient, RemoveConfig, RemoveSecret, RemoveService, Role, SocketCredential, TaskState,
         UsePolicy, api_client::Credential, references,
@@ -114,7 +115,9 @@ impl Model {
         let live = state.tasks().filter(|task| !references::is_final(task));
         let tasks = live.map(|it| (it.service_id.as_str(), &**it.spec.as_ref().unwrap()));
         for (service, spec) in services.chain(tasks) {
-            let is_used = |object: &Object| references::payloads_of(spec).any(|it| it == *object);
+            let is_used = |object: &Object| {
+                references::payloads_of(spec).any(|it| (it.kind, it.id) == *object)
+            };
             for object in existing(state).filter(is_used) {
                 prop_assert!(self.allows(object, service), "{service} has {object:?}");
             }
@@ -127,7 +130,7 @@ fn existing(state: &State) -> impl Iterator<Item = Object> {
     let all = OBJECTS
         .iter()
         .flat_map(|it| [(Kind::Secret, *it), (Kind::Config, *it)]);
-    all.filter(|(kind, id)| state.payload(*kind, id).is_some())
+    all.filter(|(kind, id)| state.payload(PayloadId::new(*kind, id)).is_some())
 }
 
 /// Returns the command for a step, or `None` if the step has nothing to do.
@@ -136,7 +139,7 @@ fn op(step: &Step, state: &State, planned: &mut Vec<Op>) -> Option<Op> {
         Step::Deploy(name, ref used) => {
             let mut spec = spec(name, |_| ());
             for ((kind, id), claimed) in used {
-                attach(&mut spec, *kind, id, claimed.unwrap_or(id));
+                attach(&mut spec, PayloadId::new(*kind, id), claimed.unwrap_or(id));
             }
             state.service(name).map_or(create as fn(_) -> _, |_| update)(spec)
         }
@@ -182,7 +185,7 @@ fn op(step: &Step, state: &State, planned: &mut Vec<Op>) -> Option<Op> {
 
 fn is_referenced(state: &State, object: Object) -> bool {
     let mut specs = state.tasks().filter_map(|task| task.spec.as_deref());
-    specs.any(|spec| references::payloads_of(spec).any(|it| it == object))
+    specs.any(|spec| references::payloads_of(spec).any(|it| (it.kind, it.id) == object))
 }
 
 fn play(steps: &[(Step, bool)]) -> Result<(), TestCaseError> {

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::{
+    PayloadId,
     objects::{
         ChangeVersions, ReceivedChange, ReleaseStack, RemoveSecret, SecretSpec, TaskState,
         TaskVersions, UpdateSecret, UsePolicy, VersionChange, version_change::Change,
@@ -11,7 +12,9 @@ use crate::{
 };
 
 fn using(service: &str, kind: Kind, name: &str) -> Op {
-    create(spec(service, |it| attach(it, kind, name, name)))
+    create(spec(service, |it| {
+        attach(it, PayloadId::new(kind, name), name)
+    }))
 }
 
 fn deploy_secret(name: &str, stack: &str, state: &State) -> Op {
@@ -42,7 +45,9 @@ fn a_foreign_secret_looks_like_a_missing_one() {
         ("bank_pw", "shop_pw"),
         ("bank_pw", "wrong"),
     ] {
-        let op = create(spec("shop_web", |it| attach(it, Kind::Secret, id, name)));
+        let op = create(spec("shop_web", |it| {
+            attach(it, PayloadId::secret(id), name)
+        }));
         assert_eq!(
             rejected(&mut confined(), op.clone()),
             rejected(&mut without, op)
@@ -70,7 +75,10 @@ fn the_first_entry_keeps_the_current_users_and_replaces_the_default() {
         stacks: vec!["shop".into()],
         services: vec!["blog".into()],
     };
-    assert_eq!(state.use_policy(Kind::Secret, "global"), Some(&expected));
+    assert_eq!(
+        state.use_policy(PayloadId::secret("global")),
+        Some(&expected)
+    );
     denied(&mut state, using("wiki", Kind::Secret, "global"));
     run(&mut state, using("shop_web", Kind::Secret, "global")).unwrap();
     let reset = Op::SetUsePolicy(SetUsePolicy {
@@ -86,7 +94,7 @@ fn the_first_entry_keeps_the_current_users_and_replaces_the_default() {
 fn a_policy_survives_deploys_and_new_versions() {
     let mut state = confined();
     follow(&mut state, "waxseal secret allow shop_pw --service agent").unwrap();
-    let policy = state.use_policy(Kind::Secret, "shop_pw").cloned();
+    let policy = state.use_policy(PayloadId::secret("shop_pw")).cloned();
     let op = deploy_secret("shop_pw", "shop", &state);
     run(&mut state, op).unwrap();
     for change in [Change::Data(b"new".into()), Change::Rollback(0)] {
@@ -108,7 +116,7 @@ fn a_policy_survives_deploys_and_new_versions() {
     let cipher = std::sync::Arc::new(crate::testing::FlippingCipher);
     let restored = State::restore(state.snapshot(), cipher).unwrap();
     assert_eq!(
-        restored.use_policy(Kind::Secret, "shop_pw"),
+        restored.use_policy(PayloadId::secret("shop_pw")),
         policy.as_ref()
     );
     assert_eq!(*restored.secret_payload("shop_pw").unwrap(), b"data");
@@ -134,7 +142,7 @@ fn a_new_secret_cannot_bring_its_own_policy() {
         op.secret.as_mut().unwrap().policy = Some(Box::default());
     }
     run(&mut state, op).unwrap();
-    assert_eq!(state.use_policy(Kind::Secret, "shop_b"), None);
+    assert_eq!(state.use_policy(PayloadId::secret("shop_b")), None);
 }
 
 #[test]
@@ -180,7 +188,7 @@ fn a_failing_task_rolls_back_only_the_secrets_of_its_own_stack() {
         let mut state = confined();
         follow(&mut state, "waxseal secret allow global --stack shop").unwrap();
         let web = spec("shop_web", |it| {
-            attach(it, Kind::Secret, secret, secret);
+            attach(it, PayloadId::secret(secret), secret);
             let labels = &mut it.annotations.as_mut().unwrap().labels;
             labels.insert("waxseal.secrets.failure-action".into(), "rollback".into());
         });
@@ -223,6 +231,6 @@ fn a_failing_task_rolls_back_only_the_secrets_of_its_own_stack() {
         for op in crate::plan::plan_versions(&state, &|_| None, now).ops {
             run(&mut state, op).unwrap();
         }
-        assert_eq!(state.current_version(Kind::Secret, secret), expected);
+        assert_eq!(state.current_version(PayloadId::secret(secret)), expected);
     }
 }

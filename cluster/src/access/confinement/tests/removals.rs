@@ -9,6 +9,7 @@ use proptest::{collection::vec, prelude::*, sample::select, test_runner::RngSeed
 
 use super::*;
 use crate::{
+    PayloadId,
     objects::{
         ApiClient, Role, SecretOrigin, SecretSource, SetSource, SocketCredential, SourceGrant,
         SourcedValue, StateSnapshot, api_client::Credential, names::secret_name,
@@ -42,9 +43,9 @@ const PROBES: [fn(&mut ServiceSpec); 11] = [
     |it| _ = join(it, "proxy"),
     |it| _ = join(it, "shop_net"),
     |it| _ = join(it, "bank_net"),
-    |it| attach(it, Kind::Secret, "global", "global"),
-    |it| attach(it, Kind::Secret, "shop_pw", "shop_pw"),
-    |it| attach(it, Kind::Config, "bank_pw", "bank_pw"),
+    |it| attach(it, PayloadId::secret("global"), "global"),
+    |it| attach(it, PayloadId::secret("shop_pw"), "shop_pw"),
+    |it| attach(it, PayloadId::config("bank_pw"), "bank_pw"),
 ];
 /// The probes from this index on use a secret or config.
 const PAYLOAD_PROBES: usize = 8;

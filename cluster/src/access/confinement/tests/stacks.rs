@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use super::*;
 use crate::{
+    PayloadId,
     access::Scope,
     objects::{AttachContainer, Cluster, RemoveNetwork, ReplicatedJob, service_spec::Mode},
     testing::FlippingCipher,
@@ -126,11 +127,11 @@ fn a_review_lists_the_commands_that_an_existing_stack_needs() {
     let mut state = cluster();
     let mut web = proxied();
     publish(&mut web, 8080);
-    attach(&mut web, Kind::Secret, "global", "global");
+    attach(&mut web, PayloadId::secret("global"), "global");
     run(&mut state, create(web)).unwrap();
     let outsider = spec("backup", |it| {
         join(it, "shop_net");
-        attach(it, Kind::Config, "shop_pw", "shop_pw");
+        attach(it, PayloadId::config("shop_pw"), "shop_pw");
     });
     run(&mut state, create(outsider)).unwrap();
     let op = start_task(&state, "shop_web", "t1");

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use super::*;
 use crate::{
+    PayloadId,
     objects::{
         ContainerAttachmentSpec, DiscreteGenericResource, Driver, GenericResource, IpamConfig,
         IpamOptions, Mount, Privileges, ReplicatedJob, ReplicatedService, ResourceRequirements,
@@ -86,9 +87,9 @@ const ROWS: &[(&str, &str, Edit)] = &[
     ("Ports", "--port 30000/udp", |it| publish(it, 30000).protocol = 1),
     ("Ports", "--port 2377/tcp", |it| { join(it, "shop_net"); publish(it, 2377).publish_mode = 1 }),
     ("dynamic ports", "--max-dynamic-ports 2", |it| { publish(it, 0); publish(it, 0).target_port = 81 }),
-    ("Secrets", "secret allow bank_pw --stack shop", |it| attach(it, Kind::Secret, "bank_pw", "bank_pw")),
-    ("Secrets", "secret allow global --stack shop", |it| attach(it, Kind::Secret, "global", "global")),
-    ("Configs", "config allow bank_pw --stack shop", |it| attach(it, Kind::Config, "bank_pw", "bank_pw")),
+    ("Secrets", "secret allow bank_pw --stack shop", |it| attach(it, PayloadId::secret("bank_pw"), "bank_pw")),
+    ("Secrets", "secret allow global --stack shop", |it| attach(it, PayloadId::secret("global"), "global")),
+    ("Configs", "config allow bank_pw --stack shop", |it| attach(it, PayloadId::config("bank_pw"), "bank_pw")),
     ("Labels", "", |it| it.annotations.as_mut().unwrap().labels = map(STACK_LABEL, "bank")),
     ("ContainerSpec.Labels", "", |it| container(it).labels = map(STACK_LABEL, "other")),
     ("ContainerSpec.Labels", "", |it| container(it).labels = map("COM.docker.swarm.service.name", SENSITIVE)),
@@ -286,8 +287,8 @@ fn ordinary_settings_need_no_grant() {
         task(it).log_driver = driver("json-file", "max-size");
         join(it, "shop_net");
         publish(it, 0);
-        attach(it, Kind::Secret, "shop_pw", "shop_pw");
-        attach(it, Kind::Config, "shop_pw", "shop_pw");
+        attach(it, PayloadId::secret("shop_pw"), "shop_pw");
+        attach(it, PayloadId::config("shop_pw"), "shop_pw");
     });
     run(&mut limited(), create(ordinary)).unwrap();
 }

@@ -329,7 +329,7 @@ fn a_deploy_reports_a_file_that_only_another_stack_uses() {
         simulation.world.change_service("a", |_| ());
         assert_eq!(converges(&mut simulation, "a"), file != "bad", "{file}");
     }
-    let current = simulation.world.state.current_version(OBJECTS[1].0, "conf");
+    let current = simulation.world.state.current_version(OBJECTS[1]);
     let tasks = simulation.world.wanted("b");
     assert!(tasks.iter().all(|it| wanted_version(it, "conf") == current));
     assert_eq!(simulation.current(OBJECTS[1]), "good");
@@ -365,7 +365,7 @@ proptest! {
                 match edit {
                     Edit::Keep => {}
                     Edit::Revert => *file = simulation.current(object),
-                    _ => *file = format!("{} {round}", object.1),
+                    _ => *file = format!("{} {round}", object.id),
                 }
                 if let Edit::FailsAfter(seconds) = edit {
                     simulation.bad.insert(file.clone(), seconds);

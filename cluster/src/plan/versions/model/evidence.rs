@@ -49,10 +49,10 @@ fn result(simulation: &Simulation) -> Option<Result<(), String>> {
     if let Some(failure) = status.failure {
         return Some(Err(failure));
     }
-    let tasks = state.tasks_with(object.0, object.1);
+    let tasks = state.tasks_with(object);
     let mut tasks = tasks.filter(|it| exclusion(state, it, object, now).is_none());
     let is_waiting = tasks.any(|it| {
-        delivery_state(state, it, object.0, object.1).is_pending()
+        delivery_state(state, it, object).is_pending()
             || monitoring_left(state, it, object, now).is_some()
     });
     (!is_waiting && status.restarting == 0).then_some(Ok(()))
@@ -67,7 +67,7 @@ fn wait(simulation: &mut Simulation, fault: impl Fn(&mut Process, i64)) -> Resul
 }
 
 fn is_rejected(simulation: &Simulation) -> bool {
-    let history = simulation.world.state.history(OBJECTS[0].0, "pw").unwrap();
+    let history = simulation.world.state.history(OBJECTS[0]).unwrap();
     history.is_rejected(history.last)
 }
 
@@ -258,7 +258,7 @@ fn tasks_that_cant_get_the_value_dont_keep_a_client_waiting() {
     assert_eq!(wait(&mut simulation, |_, _| ()), Ok(()));
     assert_eq!(holders(&simulation, "a", 1), 0);
     let (state, now) = (&simulation.world.state, simulation.world.now);
-    let tasks = state.tasks_with(OBJECTS[0].0, "pw");
+    let tasks = state.tasks_with(OBJECTS[0]);
     let found: Vec<_> = (tasks.filter_map(|it| exclusion(state, it, OBJECTS[0], now))).collect();
     assert!(found.contains(&Exclusion::Stopping) && found.contains(&Exclusion::Unplaceable));
 }
@@ -281,7 +281,7 @@ fn a_global_task_on_a_paused_node_isnt_pending() {
     let state = &simulation.world.state;
     let mut tasks = state.tasks_of_service("global");
     let task = tasks.find(|it| it.node_id == "n2").unwrap();
-    let found = delivery_state(state, task, OBJECTS[0].0, "pw");
+    let found = delivery_state(state, task, OBJECTS[0]);
     assert_eq!(found, DeliveryState::NodePaused);
 }
 
@@ -404,7 +404,7 @@ fn replace_tests_a_value_that_the_tasks_have_but_never_read() {
                 process.state = TaskState::Failed;
             }
         });
-        let history = simulation.world.state.history(OBJECTS[0].0, "pw").unwrap();
+        let history = simulation.world.state.history(OBJECTS[0]).unwrap();
         assert_eq!((history.present, history.last), (expected, 3));
         assert_eq!(holders(&simulation, "a", expected), 3);
         // The next version is delivered in place again.
@@ -426,11 +426,7 @@ fn nothing_new_is_stored_below_feature_level_17() {
     simulation.run(&Event::Wait(30), true);
     run_with(&mut simulation, 20, |it, _| it.state = TaskState::Failed);
     let state = &simulation.world.state;
-    let rejected = state
-        .history(OBJECTS[0].0, "pw")
-        .unwrap()
-        .version(2)
-        .unwrap();
+    let rejected = state.history(OBJECTS[0]).unwrap().version(2).unwrap();
     assert!(rejected.rejection.is_none() && rejected.failed_task().is_some());
     let mut orders = state.tasks().filter_map(|it| it.contents.as_ref());
     assert!(orders.all(|it| it.failures.is_none()));

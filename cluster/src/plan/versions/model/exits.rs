@@ -1,14 +1,12 @@
 //! Checks how safe rollouts judge exits with 0 and health checks, and which replicas start again.
 
-use waxseal_secrets::Kind;
-
 use super::{
     OBJECTS, Rules,
     cluster::spec_for,
     hosts::Ability,
     rollouts::{Event, Simulation, plain},
 };
-use crate::{objects::*, plan::testing::container};
+use crate::{PayloadId, objects::*, plan::testing::container};
 
 #[test]
 fn a_failed_trial_gives_its_replica_back_without_a_restart_policy() {
@@ -81,7 +79,11 @@ fn programs_that_exit_with_0_never_lose_a_second_replica() {
                 running >= 2 + usize::from(has_check || is_one_off),
                 "{case}"
             );
-            let history = simulation.world.state.history(Kind::Secret, "pw").unwrap();
+            let history = simulation
+                .world
+                .state
+                .history(PayloadId::secret("pw"))
+                .unwrap();
             if is_one_off || has_check {
                 assert_eq!(history.present, 1, "2: {case}");
             } else {
@@ -205,7 +207,11 @@ fn a_slow_start_on_a_stock_engine_isnt_mistaken_for_a_health_check() {
         simulation.run(&Event::Wait(if is_one_off { 5 } else { 7 }), true);
         complete(&mut simulation);
         simulation.run(&Event::Wait(60), true);
-        let history = simulation.world.state.history(Kind::Secret, "pw").unwrap();
+        let history = simulation
+            .world
+            .state
+            .history(PayloadId::secret("pw"))
+            .unwrap();
         // The looping program keeps the value, and the one-off task doesn't run a third time.
         assert_eq!(history.is_rejected(2), is_one_off);
         assert_eq!(simulation.world.running("a"), usize::from(!is_one_off));
@@ -285,7 +291,11 @@ fn a_one_off_task_that_a_deploy_starts_again_may_complete() {
         for _ in 0..40 {
             complete(&mut simulation);
         }
-        let history = simulation.world.state.history(Kind::Secret, "pw").unwrap();
+        let history = simulation
+            .world
+            .state
+            .history(PayloadId::secret("pw"))
+            .unwrap();
         assert_eq!(history.present, version);
         assert!(!history.is_rejected(version));
         assert_eq!(simulation.world.running("a"), 0);
@@ -305,7 +315,11 @@ fn a_new_task_in_a_pinned_service_triggers_a_rollback_only_within_an_hour() {
             simulation.run(&event, true);
         }
         assert_eq!(simulation.slots.len(), 1, "one new task got the value");
-        let history = simulation.world.state.history(Kind::Secret, "pw").unwrap();
+        let history = simulation
+            .world
+            .state
+            .history(PayloadId::secret("pw"))
+            .unwrap();
         assert_eq!(history.is_rejected(2), is_rolled_back, "{wait}");
         assert_eq!(history.present == 1, is_rolled_back, "{wait}");
     }

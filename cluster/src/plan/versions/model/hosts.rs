@@ -66,9 +66,12 @@ impl Host {
             .retain(|id, _| assigned.iter().any(|task| task.id == *id));
         for task in assigned {
             let task = state.task_for_node(task);
-            let ordered = objects_of(&task).filter_map(|(kind, id)| {
-                let data = state.version_data(kind, id, wanted_version(&task, id))?;
-                Some((id.to_owned(), String::from_utf8(data.to_vec()).unwrap()))
+            let ordered = objects_of(&task).filter_map(|object| {
+                let data = state.version_data(object, wanted_version(&task, object.id))?;
+                Some((
+                    object.id.to_owned(),
+                    String::from_utf8(data.to_vec()).unwrap(),
+                ))
             });
             let ordered: Files = ordered.collect();
             let process = self
@@ -195,7 +198,7 @@ impl Process {
     /// Writes the ordered data. Returns true if the program crashed.
     fn write(&mut self, crashes: &mut dyn FnMut(&Written) -> bool) -> bool {
         assert!(
-            objects_of(&self.task).all(|(_, id)| self.ordered.contains_key(id)),
+            objects_of(&self.task).all(|object| self.ordered.contains_key(object.id)),
             "7: data that task {} needs was pruned",
             self.task.id
         );

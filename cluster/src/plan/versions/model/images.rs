@@ -1,7 +1,6 @@
 //! Safe rollouts of services whose health check is defined in the image.
 
 use time::Duration;
-use waxseal_secrets::Kind;
 
 use super::{
     OBJECTS,
@@ -74,12 +73,12 @@ fn trial(simulation: &Simulation) -> (i64, Option<&str>) {
     let mut tasks = state.tasks_of_service("a");
     let task = tasks.find(|it| wanted_version(it, "pw") == 2).unwrap();
     assert_eq!(observed_state(task), TaskState::Running);
-    let left = monitoring_left(state, task, (Kind::Secret, "pw"), now).unwrap();
+    let left = monitoring_left(state, task, OBJECTS[0], now).unwrap();
     let running = now - crate::plan::task::running_since(task).unwrap();
     let period: Duration = left + running;
     (
         period.whole_seconds(),
-        image_check_problem(state, task, (Kind::Secret, "pw")),
+        image_check_problem(state, task, OBJECTS[0]),
     )
 }
 
@@ -225,7 +224,7 @@ fn a_failure_before_the_lookup_ends_keeps_the_rollout_open() {
         let state = &simulation.world.state;
         let status = rollout_status(state, OBJECTS[0], simulation.world.now, |_| true);
         let is_open = status.restarting > 0;
-        assert!(is_open || pending_rejection(state, (Kind::Secret, "pw")).is_some());
+        assert!(is_open || pending_rejection(state, OBJECTS[0]).is_some());
         assert!(seconds < 40);
         simulation.run(&Event::Wait(1), false);
         seconds += 1;

@@ -30,12 +30,12 @@ mod record;
 mod rollouts;
 
 use proptest::{prelude::*, test_runner::FileFailurePersistence};
-use waxseal_secrets::Kind;
 
 use self::cluster::Simulation;
+use crate::PayloadId;
 
 /// The secret and the config that the services use.
-const OBJECTS: [(Kind, &str); 2] = [(Kind::Secret, "pw"), (Kind::Config, "conf")];
+const OBJECTS: [PayloadId<'_>; 2] = [PayloadId::secret("pw"), PayloadId::config("conf")];
 const SERVICES: [&str; 2] = ["a", "b"];
 
 /// The settings of a service. The strings are label values, and an empty string omits the label.

@@ -21,7 +21,7 @@ use super::{
     rules,
 };
 use crate::{
-    is_final,
+    PayloadId, is_final,
     objects::{command::Op, tasks::is_wanted, version_change::Change, *},
     plan::{
         Contact, delivery_state, monitoring_left, plan_versions, schedule,
@@ -147,7 +147,7 @@ impl Simulation {
                 object,
                 fails_after,
             } => {
-                let (kind, id) = OBJECTS[object];
+                let PayloadId { kind, id } = OBJECTS[object];
                 self.bad.extend(fails_after.map(|it| (value.clone(), it)));
                 self.change(VersionChange {
                     object_id: id.into(),
@@ -311,18 +311,18 @@ impl Simulation {
             }
         }
         let state = &self.world.state;
-        for (kind, id) in OBJECTS
+        for object in OBJECTS
             .into_iter()
             .filter(|it| safe && self.bad.contains_key(&self.current(*it)))
         {
             for task in state
-                .tasks_with(kind, id)
+                .tasks_with(object)
                 .filter(|it| is_wanted(it) && self.may_follow(it))
             {
                 let is_current =
-                    delivery_state(state, task, kind, id) == crate::plan::DeliveryState::Current;
+                    delivery_state(state, task, object) == crate::plan::DeliveryState::Current;
                 assert!(
-                    !is_current || monitoring_left(state, task, (kind, id), now).is_some(),
+                    !is_current || monitoring_left(state, task, object, now).is_some(),
                     "4: {}",
                     task.id
                 );
@@ -330,11 +330,11 @@ impl Simulation {
         }
     }
 
-    pub(super) fn current(&self, (kind, id): (Kind, &str)) -> String {
+    pub(super) fn current(&self, object: PayloadId<'_>) -> String {
         let state = &self.world.state;
         String::from_utf8(
             state
-                .version_data(kind, id, state.current_version(kind, id))
+                .version_data(object, state.current_version(object))
                 .unwrap()
                 .to_vec(),
         )
@@ -353,11 +353,11 @@ impl Simulation {
         }
     }
 
-    pub(super) fn check_delivered(&self, object: (Kind, &str)) {
+    pub(super) fn check_delivered(&self, object: PayloadId<'_>) {
         for process in self.hosts.iter().flat_map(|it| it.processes.values()) {
             let task = &process.task;
             if process.state == TaskState::Running && !is_final(task) && self.may_follow(task) {
-                let delivery = delivery_state(&self.world.state, task, object.0, object.1);
+                let delivery = delivery_state(&self.world.state, task, object);
                 // With start-first, a task stays for as long as no replacement can start.
                 let cannot_start = self.bad.get(&self.current(OBJECTS[1])) == Some(&0);
                 if cannot_start
@@ -367,7 +367,7 @@ impl Simulation {
                     continue;
                 }
                 assert_eq!(
-                    process.files[object.1],
+                    process.files[object.id],
                     self.current(object),
                     "2, 3: {} is {delivery:?}",
                     task.id
@@ -546,7 +546,10 @@ fn a_quick_correction_isnt_blamed_for_the_value_before_it() {
         .for_each(|it| it.state = TaskState::Failed);
     simulation.run(&Event::Wait(60), true);
     assert_eq!(
-        simulation.world.state.current_version(Kind::Secret, "pw"),
+        simulation
+            .world
+            .state
+            .current_version(PayloadId::secret("pw")),
         3
     );
 }
@@ -569,7 +572,7 @@ fn a_failure_rolls_back_a_secret_of_the_same_update_that_no_task_uses() {
         digest_key: vec![1; 32],
     }));
     simulation.run(&Event::Wait(30), true);
-    assert_eq!(simulation.current((Kind::Secret, "spare")), "first");
+    assert_eq!(simulation.current(PayloadId::secret("spare")), "first");
 }
 
 #[test]
@@ -644,7 +647,7 @@ proptest! {
             simulation.check_delivered(object);
             // After repeated failures, the scheduler moves an `inplace` replica to another node,
             // where it can't try new versions.
-            let mut tasks = simulation.world.state.tasks_with(object.0, object.1);
+            let mut tasks = simulation.world.state.tasks_with(object);
             let can_try = tasks.any(|it| is_wanted(it) && simulation.may_follow(it));
             assert!(!can_try || !simulation.bad.contains_key(&simulation.current(object)), "2");
         }
@@ -670,7 +673,7 @@ proptest! {
             assert_eq!(simulation.current(OBJECTS[0]), simulation.password, "3");
         }
         simulation.check_delivered(OBJECTS[0]);
-        let history = simulation.world.state.full_history(Kind::Secret, "pw").unwrap();
+        let history = simulation.world.state.full_history(PayloadId::secret("pw")).unwrap();
         assert!(history.numbers().all(|it| !history.is_rejected(it)), "3");
     }
 }

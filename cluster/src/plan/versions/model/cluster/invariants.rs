@@ -52,8 +52,9 @@ impl Simulation {
 
     /// Checks that the state's history matches the record.
     pub(super) fn check_history(&mut self) {
-        for (kind, id) in OBJECTS {
-            let versions = self.world.state.full_history(kind, id).unwrap().versions;
+        for object in OBJECTS {
+            let id = object.id;
+            let versions = self.world.state.full_history(object).unwrap().versions;
             self.record(id).safe.extend(
                 versions
                     .iter()
@@ -61,7 +62,7 @@ impl Simulation {
                     .map(|it| it.number),
             );
             let (history, record) = (
-                self.world.state.full_history(kind, id).unwrap(),
+                self.world.state.full_history(object).unwrap(),
                 &self.records[id],
             );
             assert_eq!(history.present, record.current(), "1, 10");
@@ -73,7 +74,7 @@ impl Simulation {
                     "1"
                 );
                 assert_eq!(
-                    *self.world.state.version_data(kind, id, *version).unwrap(),
+                    *self.world.state.version_data(object, *version).unwrap(),
                     data.as_bytes(),
                     "2"
                 );
@@ -89,7 +90,7 @@ impl Simulation {
             }
         }
         for task in self.world.state.tasks().filter(|task| !is_final(task)) {
-            for (_, id) in objects_of(task) {
+            for PayloadId { id, .. } in objects_of(task) {
                 let data = self.records[id]
                     .kept
                     .get(&wanted_version(task, id))
@@ -142,13 +143,13 @@ impl Simulation {
             let process = self
                 .process(task)
                 .filter(|process| process.state == TaskState::Running);
-            for (kind, id) in objects_of(task) {
+            for object in objects_of(task) {
                 if let Some(process) = process
-                    && delivery_state(&self.world.state, task, kind, id) == DeliveryState::Current
+                    && delivery_state(&self.world.state, task, object) == DeliveryState::Current
                 {
                     assert_eq!(
-                        process.files[id],
-                        self.records[id].current_data(),
+                        process.files[object.id],
+                        self.records[object.id].current_data(),
                         "3: {}",
                         task.id
                     );
@@ -175,7 +176,8 @@ impl Simulation {
             .filter(|task| !is_final(task) && is_wanted(task))
         {
             let files = &self.process(task).unwrap().files;
-            for (kind, id) in objects_of(task) {
+            for object in objects_of(task) {
+                let id = object.id;
                 let held = held_version(task, id);
                 if held != UNKNOWN_VERSION && !crate::versions::has_unverified_files(task) {
                     assert_eq!(
@@ -185,7 +187,7 @@ impl Simulation {
                         task.id
                     );
                 }
-                let delivery = delivery_state(state, task, kind, id);
+                let delivery = delivery_state(state, task, object);
                 assert!(
                     self.is_justified(task, delivery),
                     "4: {} is {delivery:?} for {id}",
@@ -221,9 +223,10 @@ impl Simulation {
                 .unwrap()
                 .message
                 .contains("paused"),
-            DeliveryState::Newer => objects_of(task).any(|(_, id)| {
-                let record = &self.records[id];
-                !record.is_decided && record.kept.get(&wanted_version(task, id)) != Some(&files[id])
+            DeliveryState::Newer => objects_of(task).any(|object| {
+                let record = &self.records[object.id];
+                !record.is_decided
+                    && record.kept.get(&wanted_version(task, object.id)) != Some(&files[object.id])
             }),
             _ => false,
         }

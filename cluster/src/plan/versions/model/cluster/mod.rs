@@ -17,8 +17,8 @@ use super::{
     record::Record,
 };
 use crate::{
-    Applied, Change as StateChange, FirstManager, PlainCipher, Refusal, RestoredRoot, State,
-    held_version, is_final,
+    Applied, Change as StateChange, FirstManager, PayloadId, PlainCipher, Refusal, RestoredRoot,
+    State, held_version, is_final,
     objects::{
         Annotations, ApproveRestored, ChangeTasks, ChangeVersions, ConfigSpec, JoinTokens,
         NodeRole, NodeState, OriginChange, PluginDescription, ReportTasks, RestartPolicy,
@@ -147,7 +147,7 @@ impl Simulation {
             hosts: hosts.into(),
             rules: SERVICES.into_iter().zip(rules).collect(),
             records: OBJECTS
-                .map(|(_, id)| (id, Record::new(&format!("<{id}>"))))
+                .map(|PayloadId { id, .. }| (id, Record::new(&format!("<{id}>"))))
                 .into(),
             truth: Truth::default(),
             backup: None,
@@ -241,15 +241,15 @@ impl Simulation {
 
     fn change(
         &mut self,
-        (kind, id): (Kind, &str),
+        object: PayloadId<'_>,
         change: Change,
         safe: bool,
     ) -> Result<Applied, Refusal> {
         let before = self.world.state.version();
         let outcome = self.world.try_apply(Op::ChangeVersions(ChangeVersions {
             changes: vec![VersionChange {
-                object_id: id.to_owned(),
-                is_config: kind == Kind::Config,
+                object_id: object.id.to_owned(),
+                is_config: object.kind == Kind::Config,
                 change: Some(change),
                 safe,
                 ..VersionChange::default()
@@ -259,7 +259,7 @@ impl Simulation {
         match &outcome {
             Ok(applied) => assert_eq!(
                 applied.current_versions,
-                [self.world.state.current_version(kind, id)],
+                [self.world.state.current_version(object)],
                 "8"
             ),
             Err(_) => assert_eq!(self.world.state.version(), before, "8"),
@@ -267,36 +267,36 @@ impl Simulation {
         outcome
     }
 
-    fn update(&mut self, object: (Kind, &str), safe: bool, bad: bool) {
+    fn update(&mut self, object: PayloadId<'_>, safe: bool, bad: bool) {
         self.has_trials |= safe;
         let data = self.new_value(bad);
         let applied = self
             .change(object, Change::Data(data.clone().into()), safe)
             .unwrap();
-        self.record(object.1)
+        self.record(object.id)
             .add(applied.current_versions[0], &data);
-        self.record(object.1).is_decided = true;
+        self.record(object.id).is_decided = true;
         self.forget_pruned(object);
     }
 
-    fn deploy(&mut self, (kind, id): (Kind, &str), changed: bool, bad: bool) {
+    fn deploy(&mut self, object: PayloadId<'_>, changed: bool, bad: bool) {
         let file = if changed {
             self.new_value(bad)
         } else {
-            self.record(id).deployed.clone()
+            self.record(object.id).deployed.clone()
         };
-        deploy_file(&mut self.world, (kind, id), &file);
+        deploy_file(&mut self.world, object, &file);
         if changed {
-            let version = self.world.state.current_version(kind, id);
-            assert!(!self.record(id).kept.contains_key(&version), "10");
-            self.record(id).add(version, &file);
-            self.record(id).deployed = file;
-            self.forget_pruned((kind, id));
+            let version = self.world.state.current_version(object);
+            assert!(!self.record(object.id).kept.contains_key(&version), "10");
+            self.record(object.id).add(version, &file);
+            self.record(object.id).deployed = file;
+            self.forget_pruned(object);
         }
     }
 
-    fn roll_back(&mut self, object: (Kind, &str), index: Option<usize>) {
-        let record = self.record(object.1).clone();
+    fn roll_back(&mut self, object: PayloadId<'_>, index: Option<usize>) {
+        let record = self.record(object.id).clone();
         let chosen = index.map(|index| *record.kept.keys().nth(index % record.kept.len()).unwrap());
         let outcome = self.change(object, Change::Rollback(chosen.unwrap_or(0)), false);
         let target = chosen.or(record.rollback_target());
@@ -306,18 +306,23 @@ impl Simulation {
             "1"
         );
         if let Some(target) = target {
-            self.record(object.1)
+            self.record(object.id)
                 .choose(target, chosen.is_none() || target < record.current());
         }
     }
 
-    fn prune(&mut self, (kind, id): (Kind, &str), keep: u32) {
-        let before = self.record(id).clone();
-        let applied = self.change((kind, id), Change::Keep(keep), false).unwrap();
-        self.forget_pruned((kind, id));
-        let (state, after) = (&self.world.state, &self.records[id]);
-        let tasks = state.tasks_with(kind, id);
-        let used = tasks.flat_map(|task| [held_version(task, id), wanted_version(task, id)]);
+    fn prune(&mut self, object: PayloadId<'_>, keep: u32) {
+        let before = self.record(object.id).clone();
+        let applied = self.change(object, Change::Keep(keep), false).unwrap();
+        self.forget_pruned(object);
+        let (state, after) = (&self.world.state, &self.records[object.id]);
+        let tasks = state.tasks_with(object);
+        let used = tasks.flat_map(|task| {
+            [
+                held_version(task, object.id),
+                wanted_version(task, object.id),
+            ]
+        });
         let used: BTreeSet<u64> = used
             .filter(|version| before.kept.contains_key(version))
             .collect();
@@ -354,9 +359,9 @@ impl Simulation {
 
     /// Drops the versions that the state has pruned. [`Simulation::prune`] checks the state's
     /// choice.
-    fn forget_pruned(&mut self, (kind, id): (Kind, &str)) {
-        let history = self.world.state.full_history(kind, id).unwrap();
-        self.record(id)
+    fn forget_pruned(&mut self, object: PayloadId<'_>) {
+        let history = self.world.state.full_history(object).unwrap();
+        self.record(object.id)
             .kept
             .retain(|version, _| history.version(*version).is_some());
     }
@@ -515,8 +520,11 @@ impl Simulation {
     /// another replica kept running.
     fn has_left_its_trial(&self, task: &Task) -> bool {
         let state = &self.world.state;
-        let mut versions = objects_of(task)
-            .filter_map(|(kind, id)| state.history(kind, id)?.version(held_version(task, id)));
+        let mut versions = objects_of(task).filter_map(|object| {
+            state
+                .history(object)?
+                .version(held_version(task, object.id))
+        });
         let mut replicas = state.tasks_of_service(&task.service_id);
         versions.any(|it| !it.problem.is_empty() && it.trials.contains(&task.service_id))
             && observed_state(task) == TaskState::Complete
@@ -676,19 +684,19 @@ pub(super) fn add_hosts(world: &mut World) -> [Host; 3] {
     })
 }
 
-pub(super) fn deploy_file(world: &mut World, (kind, id): (Kind, &str), file: &str) {
-    let (annotations, data, digest_key) = (stack_annotations(id), file.into(), vec![2; 32]);
-    let expected_version = version_of(world.state.payload_meta(kind, id));
-    let mut op = match kind {
+pub(super) fn deploy_file(world: &mut World, object: PayloadId<'_>, file: &str) {
+    let (annotations, data, digest_key) = (stack_annotations(object.id), file.into(), vec![2; 32]);
+    let expected_version = version_of(world.state.payload_meta(object));
+    let mut op = match object.kind {
         Kind::Secret => Op::UpdateSecret(UpdateSecret {
             origin_change: world
                 .state
-                .secret(id)
+                .secret(object.id)
                 .unwrap()
                 .origin
                 .as_ref()
                 .map(|_| OriginChange::default()),
-            secret_id: id.to_owned(),
+            secret_id: object.id.to_owned(),
             spec: Some(SecretSpec {
                 annotations,
                 data,
@@ -698,7 +706,7 @@ pub(super) fn deploy_file(world: &mut World, (kind, id): (Kind, &str), file: &st
             digest_key,
         }),
         Kind::Config => Op::UpdateConfig(UpdateConfigObject {
-            config_id: id.to_owned(),
+            config_id: object.id.to_owned(),
             spec: Some(ConfigSpec {
                 annotations,
                 data,
