@@ -129,7 +129,7 @@ impl<'a> Versioned<'a> {
             let changed_at = change.and_then(|it| date_time(it.at.as_ref()?));
             changed_at.is_some_and(|at| inputs.now - at >= READ_TIMEOUT)
                 && held_version(task, self.id) == self.history.present
-                && state.read_state(task, self.id) == ReadState::Unread
+                && state.versions().read_state(task, self.id) == ReadState::Unread
         };
         let tasks = self.tasks.iter().filter(is_overdue);
         let names: BTreeSet<_> = tasks.map(|it| task_name(it)).collect();
@@ -198,7 +198,7 @@ pub(super) fn roll_back(finding: Finding, kind: Kind, name: &str) -> Finding {
 /// Reports each object whose latest data may exist only in a task.
 fn newer_data(state: &State, findings: &mut Vec<Finding>) {
     let live = state.tasks().filter(|task| !is_final(task));
-    let blockers = live.flat_map(|task| state.overwrite_blockers(task));
+    let blockers = live.flat_map(|task| state.versions().overwrite_blockers(task));
     let newer = blockers.filter(|(.., blocker)| *blocker == OverwriteBlocker::Newer);
     let objects: BTreeSet<_> = newer.map(|(object, _)| object).collect();
     findings.extend(objects.into_iter().filter_map(|object| {

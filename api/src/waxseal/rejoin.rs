@@ -193,8 +193,8 @@ fn rejoining_node(
             .any(|kept| kept.name.eq_ignore_ascii_case(&it.name)),
         is_verifiable: !it.digest.is_empty(),
         is_gone: it.is_gone,
-        is_saved: state.has_saved(&node.id, it),
-        earlier_version: state.earlier_version_with(it),
+        is_saved: state.unsaved().has_saved(&node.id, it),
+        earlier_version: state.unsaved().earlier_version_with(it),
         stack: it.stack.clone(),
         task: it.task_name.clone(),
         path: it.path.clone(),
@@ -280,7 +280,9 @@ async fn approve(
         let held = node.clone();
         if !awaits_approval(&node)
             && !body.discard_unsaved
-            && !api.read(move |state| state.has_saved_all(&held)).await?
+            && !api
+                .read(move |state| state.unsaved().has_saved_all(&held))
+                .await?
         {
             return Err(refuse(format!(
                 "node {} may have the only copy of some secret or config values",
@@ -351,7 +353,7 @@ async fn approve_restored(
         let nodes = state
             .nodes()
             .filter(|it| !rejoin::has_unverified_key(it, &now))
-            .filter(|it| awaits_approval(it) || state.has_saved_all(it));
+            .filter(|it| awaits_approval(it) || state.unsaved().has_saved_all(it));
         nodes.map(|node| node.id.clone()).collect::<Vec<_>>()
     };
     let node_ids = api.read(waiting).await?;

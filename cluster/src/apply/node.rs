@@ -551,7 +551,7 @@ mod tests {
         let task = state.task("t1").unwrap();
         assert_eq!(references::observed_state(task), TaskState::Orphaned);
         assert_eq!(version_of(task.meta.as_ref()), applied.version);
-        assert!(state.assignment_set("w1").is_empty());
+        assert!(state.versions().assignment_set("w1").is_empty());
     }
 
     #[test]

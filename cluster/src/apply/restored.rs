@@ -207,7 +207,10 @@ impl State {
     ) -> Result<Effect, Refusal> {
         let ids: BTreeSet<_> = op.node_ids.iter().collect();
         let mut saved = ids.clone();
-        saved.retain(|id| self.node(id).is_some_and(|it| self.has_saved_all(it)));
+        saved.retain(|id| {
+            self.node(id)
+                .is_some_and(|it| self.unsaved().has_saved_all(it))
+        });
         Ok(self.change_nodes(ids, stamp, |node| {
             let is_saved = saved.contains(&node.id);
             if let Some(held) = node.unsaved_values.as_mut().filter(|_| is_saved) {

@@ -60,7 +60,7 @@ impl State {
         task.status.get_or_insert_default();
         task.meta = stamp.created();
         task.addresses.clear();
-        task.contents = self.first_order(&task);
+        task.contents = self.versions().first_order(&task);
         let Some(connected) = self.connect_if_assigned(&mut task) else {
             return Vec::new();
         };
@@ -230,8 +230,8 @@ impl State {
             // A daemon that has just started reports no versions, so keep the stored ones.
             status.contents.clone_from(&old.status().contents);
         }
-        self.estimate_health_check(&old, &mut status);
-        self.sanitize_report(&old, &mut status);
+        self.versions().estimate_health_check(&old, &mut status);
+        self.versions().sanitize_report(&old, &mut status);
         // This time comes from the manager, not from the node.
         status.applied_at = Some(stamp.time);
         status.applied_by.clone_from(&old.status().applied_by);
@@ -241,7 +241,7 @@ impl State {
             return None;
         }
         let mut new = Task::clone(&old);
-        if self.differs_only_in_reads(&known, &status) {
+        if self.versions().differs_only_in_reads(&known, &status) {
             // The planner uses the times of the task's last change, so a read must not move them.
             new.status.get_or_insert_default().contents = status.contents;
             return Some((old, new));
@@ -250,7 +250,7 @@ impl State {
             new.running_since = Some(stamp.time);
         }
         new.status = Some(status);
-        self.record_received(&old, &mut new, stamp);
+        self.versions().record_received(&old, &mut new, stamp);
         new.meta = stamp.updated(old.meta.as_ref());
         Some((old, new))
     }
@@ -441,7 +441,7 @@ mod tests {
             .map(|task| task.id.as_str())
             .collect();
         assert_eq!(on_w2, ["t2"]);
-        assert!(state.assignment_set("w2").needs_secret("s1"));
+        assert!(state.versions().assignment_set("w2").needs_secret("s1"));
     }
 
     /// Returns a state in which `t1` runs on `w1`, which offers two named resources and a discrete
@@ -549,7 +549,7 @@ mod tests {
         // A repeated report changes nothing.
         assert_skipped(&run(&mut state, report("w1", "t1", TaskState::Running)).unwrap());
         run(&mut state, report("w1", "t1", TaskState::Complete)).unwrap();
-        assert!(state.assignment_set("w1").is_empty());
+        assert!(state.versions().assignment_set("w1").is_empty());
         assert_skipped(&run(&mut state, report("w1", "t1", TaskState::Failed)).unwrap());
         assert_eq!(observed(&state), TaskState::Complete);
         let revive = TaskUpdate {
@@ -616,10 +616,10 @@ mod tests {
             ..UpdateService::default()
         });
         run(&mut state, op).unwrap();
-        let set = state.assignment_set("w1");
+        let set = state.versions().assignment_set("w1");
         assert_eq!(set.secrets().collect::<Vec<_>>(), ["s1"]);
         let other = service_spec("other", &[("s2", "db2")], &[]);
         run(&mut state, create_service("svc2", other)).unwrap();
-        assert!(!state.assignment_set("w1").needs_secret("s2"));
+        assert!(!state.versions().assignment_set("w1").needs_secret("s2"));
     }
 }

@@ -232,7 +232,7 @@ impl State {
                 let age = stamp.time.seconds - it.began_at().map_or(0, |it| it.seconds);
                 age <= ROLLBACK_WINDOW_SECS
                     && it.number > step.history.valid_from.max(FIRST_VERSION)
-                    && (is_same || self.is_unread(step.object(), it.number))
+                    && (is_same || self.versions().is_unread(step.object(), it.number))
             });
             let skipped = skipped.map(|it| it.number);
             self.add_version(step, data, false, author, stamp)?;
@@ -240,7 +240,7 @@ impl State {
             if let Some(version) = versions.find(|it| Some(it.number) == skipped) {
                 version.last_current = 0;
             }
-        } else if !self.awaits_decision(step.object()) {
+        } else if !self.versions().awaits_decision(step.object()) {
             return Ok(());
         }
         self.record_decision(&mut step.history, stamp);
@@ -330,7 +330,9 @@ impl State {
     ) -> Result<(), Refusal> {
         let kind = step.kind;
         check_payload(kind, data.len())?;
-        let number = self.next_version(step.object(), step.history.last);
+        let number = self
+            .versions()
+            .next_version(step.object(), step.history.last);
         step.history.last = number;
         let is_tracked =
             deployed && (step.rollout != Rollout::Immediate || self.records_evidence());
@@ -341,8 +343,11 @@ impl State {
             .filter(|_| kind == Kind::Secret);
         let is_manual = !deployed && step.supplied.is_none();
         // The secret may have used another driver when the backup was created.
-        let was_generated =
-            is_manual && self.values_to_save(step.object()).any(|it| !it.is_supplied);
+        let was_generated = is_manual
+            && self
+                .unsaved()
+                .values_to_save(step.object())
+                .any(|it| !it.is_supplied);
         step.history.versions.push(VersionRecord {
             number,
             was_generated,
@@ -451,9 +456,9 @@ impl State {
     /// Returns the old versions beyond `keep` that no task needs, most useful first.
     fn surplus(&self, step: &Step, keep: usize) -> Vec<u64> {
         let history = &step.history;
-        let mut in_use = self.versions_in_use(step.object());
-        let held = self.values_to_save(step.object());
-        in_use.extend(held.filter_map(|it| self.saved_version(it)));
+        let mut in_use = self.versions().versions_in_use(step.object());
+        let held = self.unsaved().values_to_save(step.object());
+        in_use.extend(held.filter_map(|it| self.unsaved().saved_version(it)));
         if self.records_version_history() {
             history.surplus(keep, &in_use)
         } else {
@@ -513,14 +518,14 @@ impl State {
         for task_id in op.task_ids {
             let task = self.task(&task_id).map(Arc::clone);
             let task = task.filter(|task| !references::is_final(task));
-            let Some(old) = task.filter(|task| self.needs_order(task)) else {
+            let Some(old) = task.filter(|task| self.versions().needs_order(task)) else {
                 effect.skipped += 1;
                 continue;
             };
             let mut new = (*old).clone();
-            let mut order = self.new_order(&old, &op.signal, stamp);
+            let mut order = self.versions().new_order(&old, &op.signal, stamp);
             if op.only_invalid {
-                order.versions = self.valid_versions(&old);
+                order.versions = self.versions().valid_versions(&old);
             }
             // The task may have been assigned, or a secret may have changed, since the leader
             // planned.

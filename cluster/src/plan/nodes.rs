@@ -215,7 +215,10 @@ fn time_to_save_data(state: &State, node: &Node, now: OffsetDateTime) -> Duratio
         .is_some_and(|cluster| cluster.restoration.is_some());
     if waited < RESTORED_NODE_TIMEOUT
         && is_restored
-        && tasks.any(|task| state.is_unchecked(task) && !state.overwrite_blockers(task).is_empty())
+        && tasks.any(|task| {
+            state.versions().is_unchecked(task)
+                && !state.versions().overwrite_blockers(task).is_empty()
+        })
     {
         RESTORED_NODE_TIMEOUT - waited
     } else {

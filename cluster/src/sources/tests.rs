@@ -551,11 +551,11 @@ fn a_rescued_value_is_protected_although_its_secret_isnt_generated() {
     for (data, is_saved) in [("wrong", false), ("rescued", true)] {
         let update = versions("s", Change::Data(data.into()));
         run(&mut state, Op::ChangeVersions(update)).unwrap();
-        assert_eq!(state.has_saved("n", &held), is_saved);
+        assert_eq!(state.unsaved().has_saved("n", &held), is_saved);
         assert_eq!(state.generated_without_backup(), ["pw"]);
     }
     run(&mut state, remove("s")).unwrap();
-    assert!(state.has_saved("n", &held));
+    assert!(state.unsaved().has_saved("n", &held));
 }
 
 #[test]
@@ -566,7 +566,7 @@ fn a_node_waits_for_a_sourced_value_until_the_source_has_been_read_again() {
         is_from_source: true,
         ..Default::default()
     };
-    assert!(state.has_saved("n", &held));
+    assert!(state.unsaved().has_saved("n", &held));
     run(
         &mut state,
         create("s", "pw", b"x", Some(sourced("kv/db#pw"))),
@@ -576,7 +576,7 @@ fn a_node_waits_for_a_sourced_value_until_the_source_has_been_read_again() {
         let mut restored = Cluster::clone(state.cluster().unwrap());
         restored.history_gap = Some(at(recovered_at));
         state.set_cluster(restored);
-        assert_eq!(state.has_saved("n", &held), !waits);
+        assert_eq!(state.unsaved().has_saved("n", &held), !waits);
     }
 }
 

@@ -104,7 +104,7 @@ impl State {
             container.pull_options = None;
         }
         self.insert_networks(&mut task);
-        self.insert_order(&mut task);
+        self.versions().insert_order(&mut task);
         if is_host_image(&task.spec().container().image) {
             task.set_native_limit(self.native_limit());
         }

@@ -268,7 +268,7 @@ pub fn holds(state: &State, node: &Node, now: OffsetDateTime) -> Vec<Hold> {
     let now = timestamp(now);
     let pending = pending_rejoin(node, &now);
     let needs_key = pending.is_some_and(|it| !is_approved(node, &it.public_key_digest, &now));
-    let has_unsaved = node.is_held() && !state.is_released(node);
+    let has_unsaved = node.is_held() && !state.unsaved().is_released(node);
     let holds = [
         needs_key.then_some(Hold::KeyApproval),
         awaits_approval(node).then_some(Hold::Restored),

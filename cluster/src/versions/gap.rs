@@ -3,7 +3,9 @@
 
 use prost_types::Timestamp;
 
-use super::{UNKNOWN_VERSION, held_version, objects_of, order_number, report_of, wanted_version};
+use super::{
+    UNKNOWN_VERSION, Versions, held_version, objects_of, order_number, report_of, wanted_version,
+};
 use crate::{
     PayloadId, State, date_time, is_final,
     objects::{
@@ -59,20 +61,24 @@ impl State {
         let known = [self.last_time, self.history_gap()].into_iter().flatten();
         known.fold(now, later)
     }
+}
 
+impl Versions<'_> {
     /// Returns true if an object's current version was created after the latest history gap.
-    pub fn has_changed_since_gap(&self, object: PayloadId<'_>) -> bool {
-        let history = self.full_history(object);
+    pub fn has_changed_since_gap(self, object: PayloadId<'_>) -> bool {
+        let history = self.state.full_history(object);
         let created_at = history.and_then(|it| it.current()?.created_at);
-        (created_at.zip(self.history_gap())).is_some_and(|(at, gap)| micros(&at) > micros(&gap))
+        (created_at.zip(self.state.history_gap()))
+            .is_some_and(|(at, gap)| micros(&at) > micros(&gap))
     }
 
     /// Returns an object's next version number, given the highest number known to the managers.
-    pub(crate) fn next_version(&self, object: PayloadId<'_>, last: u64) -> u64 {
-        let is_older = self.is_older_than_gap(self.payload_meta(object));
+    pub(crate) fn next_version(self, object: PayloadId<'_>, last: u64) -> u64 {
+        let is_older = self.is_older_than_gap(self.state.payload_meta(object));
         let gap = self
+            .state
             .history_gap()
-            .filter(|_| is_older && self.records_version_history());
+            .filter(|_| is_older && self.state.records_version_history());
         // If the managers lost history without recording a gap, only tasks reveal which numbers
         // were used. The range is capped so that a node's report can't exhaust all version numbers.
         let in_use = self.versions_in_use(object);
@@ -81,18 +87,18 @@ impl State {
     }
 
     /// Returns the ID of the file check that nodes run after the latest history gap, or 0 if none.
-    pub(super) fn check_number(&self) -> u64 {
-        self.history_gap().as_ref().map_or(0, micros)
+    pub(super) fn check_number(self) -> u64 {
+        self.state.history_gap().as_ref().map_or(0, micros)
     }
 
-    fn is_older_than_gap(&self, meta: Option<&Meta>) -> bool {
+    fn is_older_than_gap(self, meta: Option<&Meta>) -> bool {
         let created = meta.and_then(|meta| meta.created_at.as_ref());
         let gap = self.check_number();
         gap != 0 && created.is_none_or(|created| micros(created) <= gap)
     }
 
     /// Returns true if a task predates the latest history gap and has had no version update since.
-    pub(super) fn predates_gap(&self, task: &Task) -> bool {
+    pub(super) fn predates_gap(self, task: &Task) -> bool {
         order_number(task) < self.check_number() && self.is_older_than_gap(task.meta.as_ref())
     }
 
@@ -100,12 +106,12 @@ impl State {
     /// none).
     ///
     /// An update from before a history gap is never sent, because it could overwrite newer data.
-    pub fn order_for_node(&self, task: &Task) -> (u64, u64) {
+    pub fn order_for_node(self, task: &Task) -> (u64, u64) {
         if !self.predates_gap(task) {
             return (order_number(task), 0);
         }
         let has_files = objects_of(task).next().is_some();
-        if has_files && self.records_version_history() {
+        if has_files && self.state.records_version_history() {
             (0, self.check_number())
         } else {
             (0, 0)
@@ -113,7 +119,7 @@ impl State {
     }
 
     /// Sets the version update and file check numbers on a task that is about to be sent.
-    pub(crate) fn insert_order(&self, task: &mut Task) {
+    pub(crate) fn insert_order(self, task: &mut Task) {
         let (changed, check) = self.order_for_node(task);
         let is_safe = self.has_safe_version(task);
         if task.contents.is_some() || check != 0 {
@@ -125,18 +131,18 @@ impl State {
     }
 
     /// Returns true if the task's files may have changed in lost history and haven't been checked.
-    pub fn is_unchecked(&self, task: &Task) -> bool {
+    pub fn is_unchecked(self, task: &Task) -> bool {
         self.predates_gap(task)
             && report_of(task).is_none_or(|report| report.checked != self.check_number())
             && observed_state(task) >= TaskState::Assigned
             && !is_final(task)
             && objects_of(task).next().is_some()
-            && can_change(self, task)
+            && can_change(self.state, task)
     }
 
     /// Returns the secrets and configs for which a task may have newer data than the managers, and
     /// for which no operator has chosen which data to keep.
-    pub fn overwrite_blockers<'t>(&self, task: &'t Task) -> Vec<(PayloadId<'t>, OverwriteBlocker)> {
+    pub fn overwrite_blockers<'t>(self, task: &'t Task) -> Vec<(PayloadId<'t>, OverwriteBlocker)> {
         let completed = report_of(task).map_or(0, |report| report.changed);
         let is_unchecked = self.is_unchecked(task);
         // If a node reports a version update that the managers have no record of, they have lost
@@ -160,14 +166,21 @@ impl State {
         objects.sort_unstable();
         objects.dedup();
         // A template's output differs whenever one of its inputs does.
-        if !is_unchecked && objects.iter().any(|object| !self.is_template(*object)) {
-            objects.retain(|object| !self.is_template(*object));
+        if !is_unchecked
+            && objects
+                .iter()
+                .any(|object| !self.state.is_template(*object))
+        {
+            objects.retain(|object| !self.state.is_template(*object));
         }
         objects.retain(|object| {
-            let decided = self.history(*object).and_then(|history| history.decided_at);
+            let decided = self
+                .state
+                .history(*object)
+                .and_then(|history| history.decided_at);
             decided.is_none_or(|decided| micros(&decided) < gap)
         });
-        let node = self.node(&task.node_id);
+        let node = self.state.node(&task.node_id);
         let node = node.filter(|node| node.status().state() == NodeState::Ready);
         let is_too_old = node
             .and_then(|node| reported_feature_level(node))
@@ -184,8 +197,8 @@ impl State {
     }
 
     /// Returns true if an operator must choose between a task's data and the managers' data.
-    pub(crate) fn awaits_decision(&self, object: PayloadId<'_>) -> bool {
-        let mut tasks = self.tasks_with(object);
+    pub(crate) fn awaits_decision(self, object: PayloadId<'_>) -> bool {
+        let mut tasks = self.state.tasks_with(object);
         tasks.any(|task| {
             self.overwrite_blockers(task)
                 .iter()

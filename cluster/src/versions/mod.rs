@@ -53,3 +53,19 @@ pub(crate) use received::{held_versions, last_received_change};
 pub(crate) use rejection::ROLLED_BACK;
 pub(crate) use supplied::Supplied;
 pub use supplied::{STACK_LABEL, stack_of};
+pub use unsaved::UnsavedValues;
+
+use crate::State;
+
+/// The rules for the versions that tasks hold, applied to one state.
+#[derive(Clone, Copy)]
+pub struct Versions<'a> {
+    state: &'a State,
+}
+
+impl State {
+    /// Returns the rules for the versions that tasks hold.
+    pub fn versions(&self) -> Versions<'_> {
+        Versions { state: self }
+    }
+}

@@ -4,8 +4,9 @@ use std::collections::BTreeSet;
 
 use waxseal_secrets::{AssignmentSet, Kind, TaskNeeds};
 
+use super::Versions;
 use crate::{
-    PayloadId, State, VARIABLES_LEVEL, config_ids, is_final, is_waxseal_node,
+    PayloadId, VARIABLES_LEVEL, config_ids, is_final, is_waxseal_node,
     objects::{
         HealthConfig, HeldVersions, ObjectVersion, ReceivedChange, Task, TaskReport, TaskState,
         TaskStatus, TaskVersions, VersionReport, config_reference::Target, references::payloads_of,
@@ -136,27 +137,27 @@ impl Task {
     }
 }
 
-impl State {
+impl<'a> Versions<'a> {
     /// Returns true if this node is a stock engine whose tasks get their own copies of configs.
     /// Engines before 20.10 don't get copies, which could exceed their message size limit.
-    pub fn sends_config_copies(&self, node_id: &str) -> bool {
-        let node = self.node(node_id).filter(|it| !is_waxseal_node(it));
+    pub fn sends_config_copies(self, node_id: &str) -> bool {
+        let node = self.state.node(node_id).filter(|it| !is_waxseal_node(it));
         let engine = node.and_then(|it| it.description.as_ref()?.engine.as_ref());
         let major = engine.and_then(|it| it.engine_version.split('.').next()?.parse::<u32>().ok());
-        major >= Some(20) && self.feature_level() >= VARIABLES_LEVEL
+        major >= Some(20) && self.state.feature_level() >= VARIABLES_LEVEL
     }
 
     /// Returns the secrets or configs to send to a task's node: the current versions, plus a
     /// task-specific copy of any other version that the task needs.
-    pub fn versions_of_task<'a>(
-        &'a self,
+    pub fn versions_of_task(
+        self,
         task: &'a Task,
         kind: Kind,
     ) -> impl Iterator<Item = SentVersion<'a>> {
         let objects = objects_of(task).filter(move |object| object.kind == kind);
         objects.flat_map(move |object| {
             let object_id = object.id;
-            let present = self.current_version(object);
+            let present = self.state.current_version(object);
             let wanted = wanted_version(task, object_id);
             let is_copied = kind == Kind::Config && self.sends_config_copies(&task.node_id);
             let own = (wanted != present || is_copied).then(|| SentVersion {
@@ -175,8 +176,8 @@ impl State {
 
     /// Returns the secrets and configs that a node's live tasks refer to, identified by the IDs
     /// that they are sent under.
-    pub fn assignment_set(&self, node_id: &str) -> AssignmentSet {
-        AssignmentSet::of_tasks(self.tasks_of_node(node_id).map(|task| {
+    pub fn assignment_set(self, node_id: &str) -> AssignmentSet {
+        AssignmentSet::of_tasks(self.state.tasks_of_node(node_id).map(|task| {
             let ids = |kind| {
                 self.versions_of_task(task, kind)
                     .map(|content| content.sent_id)
@@ -190,23 +191,24 @@ impl State {
     }
 
     /// Returns true if a task's files have the current versions of all its secrets and configs.
-    pub(crate) fn holds_current_versions(&self, task: &Task) -> bool {
+    pub(crate) fn holds_current_versions(self, task: &Task) -> bool {
         // Fast path: in most clusters, no secret or config has ever changed.
-        self.versioned.is_empty()
+        self.state.versioned.is_empty()
             || !has_unverified_files(task)
-                && objects_of(task)
-                    .all(|object| held_version(task, object.id) == self.current_version(object))
+                && objects_of(task).all(|object| {
+                    held_version(task, object.id) == self.state.current_version(object)
+                })
     }
 
     /// Returns true if the managers have already requested all current versions for a task.
-    pub(crate) fn has_current_order(&self, task: &Task) -> bool {
+    pub(crate) fn has_current_order(self, task: &Task) -> bool {
         objects_of(task)
-            .all(|object| wanted_version(task, object.id) == self.current_version(object))
+            .all(|object| wanted_version(task, object.id) == self.state.current_version(object))
     }
 
     /// Returns true if a task needs a version update and no operator decision is blocking it.
-    pub(crate) fn needs_order(&self, task: &Task) -> bool {
-        if !self.records_version_history() {
+    pub(crate) fn needs_order(self, task: &Task) -> bool {
+        if !self.state.records_version_history() {
             return !self.has_current_order(task);
         }
         let completed = report_of(task).map_or(0, |report| report.changed);
@@ -221,19 +223,24 @@ impl State {
     }
 
     /// Returns true if a store has invalidated a value in a task's files.
-    pub(crate) fn holds_invalid_value(&self, task: &Task) -> bool {
+    pub(crate) fn holds_invalid_value(self, task: &Task) -> bool {
         objects_of(task).any(|object| {
-            self.history(object)
+            self.state
+                .history(object)
                 .is_some_and(|it| held_version(task, object.id) < it.valid_from)
         })
     }
 
     /// Returns the versions that a task was ordered to have, with replacements for the values that
     /// a store has invalidated.
-    pub(crate) fn valid_versions(&self, task: &Task) -> Vec<ObjectVersion> {
+    pub(crate) fn valid_versions(self, task: &Task) -> Vec<ObjectVersion> {
         list_versions(task, |object| {
             let wanted = wanted_version(task, object.id);
-            match self.history(object).filter(|it| wanted < it.valid_from) {
+            match self
+                .state
+                .history(object)
+                .filter(|it| wanted < it.valid_from)
+            {
                 Some(history) => history
                     .version(history.valid_from)
                     .map_or(history.present, |it| it.number),
@@ -243,9 +250,9 @@ impl State {
     }
 
     /// Returns the versions of a secret or config that tasks have or are being updated to.
-    pub(crate) fn versions_in_use(&self, object: PayloadId<'_>) -> BTreeSet<u64> {
-        let tasks = || self.tasks_with(object);
-        let held = tasks().filter(|_| self.records_version_history());
+    pub(crate) fn versions_in_use(self, object: PayloadId<'_>) -> BTreeSet<u64> {
+        let tasks = || self.state.tasks_with(object);
+        let held = tasks().filter(|_| self.state.records_version_history());
         let held = held.map(|task| held_version(task, object.id));
         tasks()
             .map(|task| wanted_version(task, object.id))
@@ -254,8 +261,11 @@ impl State {
     }
 
     /// Counts the live tasks that don't hold the current versions of their secrets and configs.
-    pub fn tasks_with_earlier_versions(&self) -> usize {
-        let tasks = self.versioned().flat_map(|object| self.tasks_with(object));
+    pub fn tasks_with_earlier_versions(self) -> usize {
+        let tasks = self
+            .state
+            .versioned()
+            .flat_map(|object| self.state.tasks_with(object));
         let behind = tasks.filter(|task| !self.holds_current_versions(task));
         behind
             .map(|task| task.id.as_str())
@@ -265,29 +275,29 @@ impl State {
 
     /// Returns the versions that a new task starts with. The planner has already set `received` to
     /// the versions that the task's predecessor had.
-    pub(crate) fn first_order(&self, task: &Task) -> Option<Box<TaskVersions>> {
-        let versions = list_versions(task, |object| self.current_version(object));
+    pub(crate) fn first_order(self, task: &Task) -> Option<Box<TaskVersions>> {
+        let versions = list_versions(task, |object| self.state.current_version(object));
         let planned = task.contents();
         let mut order = TaskVersions {
-            failures: planned.failures.filter(|_| self.records_evidence()),
+            failures: planned.failures.filter(|_| self.state.records_evidence()),
             versions,
             ..TaskVersions::default()
         };
-        if self.has_safe_secrets() {
+        if self.state.has_safe_secrets() {
             order.predecessor_exit = planned.predecessor_exit;
         }
-        if self.records_version_history() {
+        if self.state.records_version_history() {
             order.received.clone_from(&planned.received);
         }
         (order != TaskVersions::default()).then(|| Box::new(order))
     }
 
     /// Builds a request to update a task's files to the current versions.
-    pub(crate) fn new_order(&self, task: &Task, signal: &str, stamp: &Stamp) -> TaskVersions {
+    pub(crate) fn new_order(self, task: &Task, signal: &str, stamp: &Stamp) -> TaskVersions {
         let mut order = task.contents().clone();
-        let versions = list_versions(task, |object| self.current_version(object));
+        let versions = list_versions(task, |object| self.state.current_version(object));
         let ordered = std::mem::replace(&mut order.versions, versions);
-        if !self.records_version_history() {
+        if !self.state.records_version_history() {
             if is_confirmed(task) {
                 order.before = ordered;
             }
@@ -314,13 +324,13 @@ impl State {
     /// An engine reports a container as running after its first successful probe, so a slow start
     /// reveals the interval. The estimate assumes three retries and a timeout equal to the
     /// interval, as in Docker's defaults.
-    pub(crate) fn estimate_health_check(&self, task: &Task, status: &mut TaskStatus) {
+    pub(crate) fn estimate_health_check(self, task: &Task, status: &mut TaskStatus) {
         let declared = task.spec().container().healthcheck.as_ref();
         if (observed_state(task), status.state()) == (TaskState::Starting, TaskState::Running)
-            && self.has_safe_secrets()
+            && self.state.has_safe_secrets()
             && self.has_safe_version(task)
             && declared.is_none_or(|it| *it == HealthConfig::default())
-            && !super::can_change(self, task)
+            && !super::can_change(self.state, task)
             && let Some(began) = &task.status().timestamp
             && let Some(ended) = &status.timestamp
             && let millis @ MIN_PROBE_MILLIS.. = micros(ended).saturating_sub(micros(began)) / 1000
@@ -335,9 +345,10 @@ impl State {
     }
 
     /// Returns true if one of the versions that a task should have belongs to a safe rollout.
-    pub(super) fn has_safe_version(&self, task: &Task) -> bool {
+    pub(super) fn has_safe_version(self, task: &Task) -> bool {
         objects_of(task).any(|object| {
-            self.history(object)
+            self.state
+                .history(object)
                 .and_then(|it| it.version(wanted_version(task, object.id)))
                 .is_some_and(|it| it.rollout() != Rollout::Immediate)
         })
@@ -346,13 +357,13 @@ impl State {
     /// Prepares a node's report for the log. Below feature level 15, the managers can't record that
     /// a task's files are unverified, which matters after a rollback. They record the rolled-back
     /// objects' versions as unknown instead.
-    pub fn adapt_report(&self, mut report: TaskReport) -> TaskReport {
+    pub fn adapt_report(self, mut report: TaskReport) -> TaskReport {
         let contents = report.status.as_mut().and_then(|it| it.contents.as_mut());
         if let Some(contents) = contents.filter(|it| it.is_unverified && it.impossible)
-            && !self.has_safe_secrets()
-            && let Some(task) = self.task(&report.task_id)
+            && !self.state.has_safe_secrets()
+            && let Some(task) = self.state.task(&report.task_id)
         {
-            let versions = list_versions(task, |object| match self.history(object) {
+            let versions = list_versions(task, |object| match self.state.history(object) {
                 Some(history) if history.last > wanted_version(task, object.id) => UNKNOWN_VERSION,
                 _ => (contents.held.as_ref()).map_or_else(
                     || held_version(task, object.id),
@@ -365,10 +376,10 @@ impl State {
     }
 
     /// Strips anything from a node's report that doesn't apply to the task or the feature level.
-    pub(crate) fn sanitize_report(&self, task: &Task, status: &mut TaskStatus) {
+    pub(crate) fn sanitize_report(self, task: &Task, status: &mut TaskStatus) {
         let has_cause = match status.state() {
-            TaskState::Complete => self.has_safe_secrets(),
-            TaskState::Failed | TaskState::Rejected => self.records_evidence(),
+            TaskState::Complete => self.state.has_safe_secrets(),
+            TaskState::Failed | TaskState::Rejected => self.state.records_evidence(),
             _ => false,
         };
         if !has_cause {
@@ -377,11 +388,11 @@ impl State {
         let Some(report) = &mut status.contents else {
             return;
         };
-        if !self.records_version_history() {
+        if !self.state.records_version_history() {
             (report.attempt, report.checked) = (0, 0);
             (report.impossible, report.held, report.arriving) = (false, None, None);
         }
-        if !self.has_safe_secrets() {
+        if !self.state.has_safe_secrets() {
             (report.health_check_millis, report.is_unverified) = (0, false);
         }
         self.sanitize_reads(task, report);
@@ -394,8 +405,8 @@ impl State {
     }
 
     /// Records the version changes that a node confirmed, so that failures can be traced to them.
-    pub(crate) fn record_received(&self, old: &Task, new: &mut Task, stamp: &Stamp) {
-        if new.contents.is_none() || !self.records_version_history() {
+    pub(crate) fn record_received(self, old: &Task, new: &mut Task, stamp: &Stamp) {
+        if new.contents.is_none() || !self.state.records_version_history() {
             return;
         }
         let changed = objects_of(old).map(|object| (object.id, held_version(old, object.id)));
@@ -409,7 +420,7 @@ impl State {
             order.received.retain(|change| change.object_id != id);
             let history = objects_of(old)
                 .find(|object| object.id == id)
-                .and_then(|object| self.history(object));
+                .and_then(|object| self.state.history(object));
             order.received.push(ReceivedChange {
                 interrupts_trial: history
                     .and_then(|it| it.version(previous))

@@ -1,20 +1,20 @@
 //! Whether a task has read the values that it holds.
 
-use super::{held_version, objects_of, report_of};
+use super::{Versions, held_version, objects_of, report_of};
 use crate::{
-    PayloadId, REVOCATION_LEVEL, State,
+    PayloadId, REVOCATION_LEVEL,
     objects::{NodeState, ReadState, Task, TaskStatus, VersionReport, nodes::node_state},
     state::feature_level::reported_feature_level,
 };
 
-impl State {
+impl Versions<'_> {
     /// Returns whether a task has read the version of a secret or config that it holds.
-    pub fn read_state(&self, task: &Task, object_id: &str) -> ReadState {
+    pub fn read_state(self, task: &Task, object_id: &str) -> ReadState {
         let version = held_version(task, object_id);
         let mut reads = report_of(task).into_iter().flat_map(|it| &it.reads);
         let read = reads.find(|it| it.object_id == object_id && it.version == version);
         // A node that is offline or was downgraded wouldn't report a read.
-        let is_watched = self.node(&task.node_id).is_some_and(|node| {
+        let is_watched = self.state.node(&task.node_id).is_some_and(|node| {
             node_state(node) == NodeState::Ready
                 && reported_feature_level(node) >= Some(REVOCATION_LEVEL)
         });
@@ -26,8 +26,8 @@ impl State {
     }
 
     /// Returns true if tasks hold a version, and it's known that none of them has read it.
-    pub(crate) fn is_unread(&self, object: PayloadId<'_>, version: u64) -> bool {
-        let tasks = self.tasks_with(object);
+    pub(crate) fn is_unread(self, object: PayloadId<'_>, version: u64) -> bool {
+        let tasks = self.state.tasks_with(object);
         let mut holders = tasks
             .filter(|it| held_version(it, object.id) == version)
             .peekable();
@@ -36,9 +36,9 @@ impl State {
     }
 
     /// Keeps at most one read for each of the task's objects.
-    pub(super) fn sanitize_reads(&self, task: &Task, report: &mut VersionReport) {
+    pub(super) fn sanitize_reads(self, task: &Task, report: &mut VersionReport) {
         let is_known = |id: &str| objects_of(task).any(|object| object.id == id);
-        let is_stored = self.feature_level() >= REVOCATION_LEVEL;
+        let is_stored = self.state.feature_level() >= REVOCATION_LEVEL;
         let reads = &mut report.reads;
         reads.retain(|it| is_stored && is_known(&it.object_id));
         reads.sort_by(|one, other| one.object_id.cmp(&other.object_id));
@@ -46,13 +46,13 @@ impl State {
     }
 
     /// Returns true if two statuses are the same except for their reads.
-    pub(crate) fn differs_only_in_reads(&self, old: &TaskStatus, new: &TaskStatus) -> bool {
+    pub(crate) fn differs_only_in_reads(self, old: &TaskStatus, new: &TaskStatus) -> bool {
         let without_reads = |status: &TaskStatus| {
             let mut status = status.clone();
             status.contents.get_or_insert_default().reads.clear();
             status
         };
-        self.feature_level() >= REVOCATION_LEVEL
+        self.state.feature_level() >= REVOCATION_LEVEL
             && old.state == new.state
             && without_reads(old) == without_reads(new)
     }

@@ -248,14 +248,14 @@ fn a_manager_that_runs_from_an_old_copy_doesnt_overwrite_newer_data() {
     send(&mut state, &report);
     let task = state.task("t1").unwrap();
     assert_eq!(
-        state.overwrite_blockers(task),
+        state.versions().overwrite_blockers(task),
         [(PayloadId::secret("s1"), OverwriteBlocker::Newer)]
     );
-    assert!(!state.needs_order(task));
+    assert!(!state.versions().needs_order(task));
     // The clock has kept running.
     state.version += 100;
     assert_eq!(update(&mut state, "other"), 4);
-    assert!(state.needs_order(state.task("t1").unwrap()));
+    assert!(state.versions().needs_order(state.task("t1").unwrap()));
 }
 
 #[test]
@@ -276,7 +276,7 @@ fn a_task_with_unverified_files_is_never_current_during_an_upgrade() {
             change(&mut state, next).unwrap();
             order(&mut state);
             contents.fail(state.task("t1").unwrap(), "too old".into(), true);
-            let report = state.adapt_report(TaskReport {
+            let report = state.versions().adapt_report(TaskReport {
                 task_id: "t1".into(),
                 status: Some(TaskStatus {
                     contents: Some(Box::new(contents.clone())),
@@ -345,8 +345,8 @@ fn a_value_is_unread_only_while_its_node_would_report_a_read() {
         send(&mut state, &with_read(report.clone(), version, reported));
         set_worker(&mut state, node, level);
         let task = state.task("t1").unwrap();
-        assert_eq!(state.read_state(task, "s1"), expected);
-        assert_eq!(state.read_state(task, "c1"), ReadState::Unknown);
+        assert_eq!(state.versions().read_state(task, "s1"), expected);
+        assert_eq!(state.versions().read_state(task, "c1"), ReadState::Unknown);
     }
 }
 

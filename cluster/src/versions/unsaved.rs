@@ -107,9 +107,22 @@ impl HeldValue {
     }
 }
 
+/// The rules for values that a recovery has lost, applied to one state.
+#[derive(Clone, Copy)]
+pub struct UnsavedValues<'a> {
+    state: &'a State,
+}
+
 impl State {
+    /// Returns the rules for values that a recovery has lost.
+    pub fn unsaved(&self) -> UnsavedValues<'_> {
+        UnsavedValues { state: self }
+    }
+}
+
+impl<'a> UnsavedValues<'a> {
     /// Returns the part of a node's report that keeps the node from rejoining.
-    pub fn unsaved_values(&self, node: &Node, mut report: HeldValues) -> HeldValues {
+    pub fn unsaved_values(self, node: &Node, mut report: HeldValues) -> HeldValues {
         let recorded = node.values_at_risk().iter();
         let mut recorded: BTreeMap<_, _> = recorded
             .map(|it| ((it.object_id.clone(), it.version), it))
@@ -158,19 +171,19 @@ impl State {
     }
 
     /// Returns true if a node is held, but the managers now have all of its values.
-    pub fn has_saved_all(&self, node: &Node) -> bool {
+    pub fn has_saved_all(self, node: &Node) -> bool {
         node.is_held()
             && node.unsaved_values.iter().all(|it| !it.is_partial)
             && (node.values_at_risk().iter()).all(|it| self.has_saved(&node.id, it))
     }
 
     /// Returns true if a held node may rejoin, as long as it doesn't report any other values.
-    pub fn is_released(&self, node: &Node) -> bool {
+    pub fn is_released(self, node: &Node) -> bool {
         node.unsaved_values.iter().any(|it| it.is_approved) && self.has_saved_all(node)
     }
 
     /// Returns true if the managers have a value that a node reported. Don't tell the node.
-    pub fn has_saved(&self, node_id: &str, held: &HeldValue) -> bool {
+    pub fn has_saved(self, node_id: &str, held: &HeldValue) -> bool {
         !self.is_lost(node_id, held)
             || self.is_covered_by_source(node_id, held)
             || self.saved_version(held).is_some()
@@ -179,16 +192,19 @@ impl State {
 
     /// Returns the number of the version that contains a reported value. Returns `None` if the
     /// current version contains it, or if no version does.
-    pub fn earlier_version_with(&self, held: &HeldValue) -> Option<u64> {
-        let id = self.payload_id(held.kind(), &held.name)?;
-        let current = self.full_history(PayloadId::new(held.kind(), id))?.present;
+    pub fn earlier_version_with(self, held: &HeldValue) -> Option<u64> {
+        let id = self.state.payload_id(held.kind(), &held.name)?;
+        let current = self
+            .state
+            .full_history(PayloadId::new(held.kind(), id))?
+            .present;
         self.saved_version(held).filter(|&it| it != current)
     }
 
     /// Returns the number of a version that has a reported value, preferring the current one.
-    pub(crate) fn saved_version(&self, held: &HeldValue) -> Option<u64> {
-        let id = self.payload_id(held.kind(), &held.name)?;
-        let history = self.full_history(PayloadId::new(held.kind(), id))?;
+    pub(crate) fn saved_version(self, held: &HeldValue) -> Option<u64> {
+        let id = self.state.payload_id(held.kind(), &held.name)?;
+        let history = self.state.full_history(PayloadId::new(held.kind(), id))?;
         let numbers = history.versions.iter().rev().map(|it| it.number);
         std::iter::once(history.present)
             .chain(numbers)
@@ -196,92 +212,114 @@ impl State {
     }
 
     /// Returns true if a session wouldn't stop any of the node's tasks that have these values.
-    pub fn keeps_tasks_running(&self, node_id: &str, values: &[HeldValue]) -> bool {
+    pub fn keeps_tasks_running(self, node_id: &str, values: &[HeldValue]) -> bool {
         values.iter().all(|held| {
-            self.task(&held.task_id).is_some_and(|it| {
+            self.state.task(&held.task_id).is_some_and(|it| {
                 it.node_id == node_id && it.desired_state() < TaskState::Shutdown && !is_final(it)
             })
         })
     }
 
     /// Returns true if this data is the last value that a secret's source supplied.
-    pub fn is_from_source(&self, secret: &Secret, data: &[u8]) -> bool {
+    pub fn is_from_source(self, secret: &Secret, data: &[u8]) -> bool {
         secret.origin.iter().any(|it| it.sourced().is_some())
-            && self.compare_supplied(PayloadId::secret(&secret.id), data) == Supplied::Unchanged
+            && self
+                .state
+                .compare_supplied(PayloadId::secret(&secret.id), data)
+                == Supplied::Unchanged
     }
 
     /// Returns the unsaved values of this secret or config that prevent nodes from rejoining.
-    pub(crate) fn values_to_save(&self, object: PayloadId<'_>) -> impl Iterator<Item = &HeldValue> {
-        let held = self.nodes().flat_map(|it| it.values_at_risk());
+    pub(crate) fn values_to_save(
+        self,
+        object: PayloadId<'_>,
+    ) -> impl Iterator<Item = &'a HeldValue> {
+        let held = self.state.nodes().flat_map(|it| it.values_at_risk());
         held.filter(move |it| {
-            it.kind() == object.kind && self.payload_id(object.kind, &it.name) == Some(object.id)
+            it.kind() == object.kind
+                && self.state.payload_id(object.kind, &it.name) == Some(object.id)
         })
     }
 
-    fn is_after_recovery(&self, node_id: &str, time: Option<Timestamp>) -> bool {
+    fn is_after_recovery(self, node_id: &str, time: Option<Timestamp>) -> bool {
         let since = self
+            .state
             .node(node_id)
             .and_then(|it| it.unsaved_values.as_ref()?.since);
-        let times = time.zip(since.or_else(|| self.recovered_at()));
+        let times = time.zip(since.or_else(|| self.state.recovered_at()));
         times.is_some_and(|(time, recovered_at)| micros(&time) >= micros(&recovered_at))
     }
 
     /// Returns true if a secret's source has supplied its current version since the recovery.
-    fn is_refreshed(&self, node_id: &str, id: &str) -> bool {
-        let history = self.full_history(PayloadId::secret(id)).unwrap_or_default();
+    fn is_refreshed(self, node_id: &str, id: &str) -> bool {
+        let history = self
+            .state
+            .full_history(PayloadId::secret(id))
+            .unwrap_or_default();
         let created_at = history
             .version(history.present)
             .and_then(|it| it.created_at);
         self.is_after_recovery(node_id, created_at)
-            && (self.secret(id).zip(self.secret_payload(id)))
+            && (self.state.secret(id).zip(self.state.secret_payload(id)))
                 .is_some_and(|(secret, data)| self.is_from_source(secret, &data))
     }
 
     /// Returns true if the recovery may have lost a version. This doesn't look at its digest.
-    fn is_lost(&self, node_id: &str, held: &HeldValue) -> bool {
+    fn is_lost(self, node_id: &str, held: &HeldValue) -> bool {
         // A manager that starts from a copy can reuse a lost version's number.
-        let history = self.full_history(PayloadId::new(held.kind(), &held.object_id));
+        let history = self
+            .state
+            .full_history(PayloadId::new(held.kind(), &held.object_id));
         let record = history.as_ref().and_then(|it| it.version(held.version));
         record.is_none_or(|it| self.is_after_recovery(node_id, it.created_at))
     }
 
     /// Returns true if a value's source makes saving it unnecessary. The source has its own copy,
     /// but tasks must not go back to an outdated value while the source is unavailable.
-    fn is_covered_by_source(&self, node_id: &str, held: &HeldValue) -> bool {
-        let id = self.payload_id(held.kind(), &held.name);
+    fn is_covered_by_source(self, node_id: &str, held: &HeldValue) -> bool {
+        let id = self.state.payload_id(held.kind(), &held.name);
         held.is_from_source && id.is_none_or(|id| self.is_refreshed(node_id, id))
     }
 
     /// Returns true if one of the node's recorded tasks uses the object with this value's name.
     /// The node must not learn whether any other name exists.
-    fn knows_name(&self, node_id: &str, held: &HeldValue) -> bool {
-        self.payload_id(held.kind(), &held.name).is_some_and(|id| {
-            let mut tasks = self.tasks_with(PayloadId::new(held.kind(), id));
-            tasks.any(|it| it.node_id == node_id && observed_state(it) >= TaskState::Assigned)
-        })
+    fn knows_name(self, node_id: &str, held: &HeldValue) -> bool {
+        self.state
+            .payload_id(held.kind(), &held.name)
+            .is_some_and(|id| {
+                let mut tasks = self.state.tasks_with(PayloadId::new(held.kind(), id));
+                tasks.any(|it| it.node_id == node_id && observed_state(it) >= TaskState::Assigned)
+            })
     }
 
     /// Returns true if the node's next session would give it this value for one of its tasks.
-    fn is_sent_to(&self, node_id: &str, held: &HeldValue) -> bool {
-        self.payload_id(held.kind(), &held.name).is_some_and(|id| {
-            self.tasks_with(PayloadId::new(held.kind(), id)).any(|it| {
-                it.node_id == node_id
-                    && (TaskState::Assigned..=TaskState::Running).contains(&observed_state(it))
-                    && self.version_matches(id, wanted_version(it, id), held)
+    fn is_sent_to(self, node_id: &str, held: &HeldValue) -> bool {
+        self.state
+            .payload_id(held.kind(), &held.name)
+            .is_some_and(|id| {
+                self.state
+                    .tasks_with(PayloadId::new(held.kind(), id))
+                    .any(|it| {
+                        it.node_id == node_id
+                            && (TaskState::Assigned..=TaskState::Running)
+                                .contains(&observed_state(it))
+                            && self.version_matches(id, wanted_version(it, id), held)
+                    })
             })
-        })
     }
 
-    fn version_matches(&self, id: &str, number: u64, held: &HeldValue) -> bool {
-        let data = self.version_data(PayloadId::new(held.kind(), id), number);
+    fn version_matches(self, id: &str, number: u64, held: &HeldValue) -> bool {
+        let data = self
+            .state
+            .version_data(PayloadId::new(held.kind(), id), number);
         data.is_some_and(|data| held.matches(&data))
     }
 
-    fn has_retained(&self, held: &HeldValue) -> bool {
-        let retained = self.retained(&held.name).filter(|_| !held.is_config);
+    fn has_retained(self, held: &HeldValue) -> bool {
+        let retained = self.state.retained(&held.name).filter(|_| !held.is_config);
         retained.is_some_and(|retained| {
             let mut all = retained.all_data();
-            all.any(|it| held.matches(&self.cipher.open(&it.sealed)))
+            all.any(|it| held.matches(&self.state.cipher.open(&it.sealed)))
         })
     }
 }

@@ -71,7 +71,9 @@ fn connect(state: &mut State, values: Vec<HeldValue>, is_partial: bool) -> HeldV
         is_partial,
         ..HeldValues::default()
     };
-    let unsaved = state.unsaved_values(state.node("w1").unwrap(), report);
+    let unsaved = state
+        .unsaved()
+        .unsaved_values(state.node("w1").unwrap(), report);
     let op = SetUnsavedValues {
         node_ids: vec!["w1".to_owned()],
         values: unsaved.values.clone(),
@@ -120,7 +122,7 @@ proptest! {
             let is_saved = is_complete && listed.iter().all(|(name, data)| {
                 data.is_some() && saved.get(name) == data.as_ref()
             });
-            prop_assert_eq!(state.has_saved_all(state.node("w1").unwrap()), is_saved);
+            prop_assert_eq!(state.unsaved().has_saved_all(state.node("w1").unwrap()), is_saved);
             match event {
                 Event::Change(changed) => tasks = changed,
                 Event::Save(name, data) => store(&mut state, &mut saved, name, Some(data)),
@@ -213,7 +215,7 @@ fn saving_many_versions_does_not_erase_the_first_ones() {
         )
         .unwrap();
     }
-    assert!(state.has_saved_all(state.node("w1").unwrap()));
+    assert!(state.unsaved().has_saved_all(state.node("w1").unwrap()));
 }
 
 #[test]

@@ -266,7 +266,7 @@ impl Objects {
             secrets: state.secrets().count(),
             configs: state.configs().count(),
             networks: state.networks().count(),
-            tasks_with_earlier_versions: state.tasks_with_earlier_versions(),
+            tasks_with_earlier_versions: state.versions().tasks_with_earlier_versions(),
             unused_contents: unused_contents(state, now),
         }
     }

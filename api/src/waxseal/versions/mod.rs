@@ -371,7 +371,9 @@ fn versions(
     Some(Versions {
         name: name_of(state, PayloadId::new(kind, &id)),
         version: history.present,
-        changed_since_recovery: state.has_changed_since_gap(PayloadId::new(kind, &id)),
+        changed_since_recovery: state
+            .versions()
+            .has_changed_since_gap(PayloadId::new(kind, &id)),
         versions: versions.collect(),
         restarting: status.restarting,
         skipped: describe_skipped(&status),

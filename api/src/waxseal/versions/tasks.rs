@@ -30,7 +30,7 @@ pub(super) fn task_version(
     let since = changed_at.or_else(|| report?.at).or(task.running_since);
     let since = since.or(task.meta().created_at);
     let delivery = delivery_state(state, task, object);
-    let blockers = state.overwrite_blockers(task);
+    let blockers = state.versions().overwrite_blockers(task);
     TaskVersion {
         id: task.id.clone(),
         name: task_name(task),
@@ -48,7 +48,7 @@ pub(super) fn task_version(
         }),
         image_problem: image_check_problem(state, task, object).map(str::to_owned),
         signal: report.map_or("", |report| &report.signal).to_owned(),
-        read: match state.read_state(task, object.id) {
+        read: match state.versions().read_state(task, object.id) {
             ReadState::Read => ReadStatus::Read,
             ReadState::Unread => ReadStatus::Unread,
             ReadState::Unknown => ReadStatus::Unknown,
@@ -76,12 +76,12 @@ fn explain(state: &State, task: &Task, id: &str, delivery: DeliveryState) -> Str
         (DeliveryState::Unchecked, _) => {
             "it may hold newer data than the managers; its node hasn't checked its files yet"
         }
-        (DeliveryState::Newer, _) if state.is_unchecked(task) => {
+        (DeliveryState::Newer, _) if state.versions().is_unchecked(task) => {
             "it may hold newer data than the managers; upgrade its node to check, or choose which \
              data to keep for each of its secrets and configs"
         }
         (DeliveryState::Newer, _) => {
-            let blockers = state.overwrite_blockers(task);
+            let blockers = state.versions().overwrite_blockers(task);
             match blockers
                 .first()
                 .filter(|_| blockers.iter().all(|(other, _)| other.id != id))
@@ -207,6 +207,7 @@ pub(super) fn restored_tasks(state: &State) -> Vec<RestoredTask> {
         .filter(|task| !waxseal_cluster::is_final(task));
     let listed = live.flat_map(|task| {
         state
+            .versions()
             .overwrite_blockers(task)
             .into_iter()
             .map(|(object, blocker)| RestoredTask {
@@ -218,7 +219,7 @@ pub(super) fn restored_tasks(state: &State) -> Vec<RestoredTask> {
                 object: name_of(state, object),
                 version: state.current_version(object),
                 checked: blocker == OverwriteBlocker::Newer,
-                check: state.order_for_node(task).1,
+                check: state.versions().order_for_node(task).1,
                 approved: state
                     .node(&task.node_id)
                     .is_some_and(|node| !awaits_approval(node)),

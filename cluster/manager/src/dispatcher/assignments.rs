@@ -37,12 +37,12 @@ impl AssignmentSource for NodeAssignments<'_> {
     }
 
     fn file_order(&self, task: &Task) -> (u64, u64) {
-        self.state.order_for_node(task)
+        self.state.versions().order_for_node(task)
     }
 
     fn outgoing(&self, task: &Task) -> Task {
         let mut task = self.state.task_for_node(task);
-        if self.state.sends_config_copies(self.node_id) {
+        if self.state.versions().sends_config_copies(self.node_id) {
             task.use_own_configs();
         }
         task
@@ -52,7 +52,7 @@ impl AssignmentSource for NodeAssignments<'_> {
         [Kind::Secret, Kind::Config]
             .into_iter()
             .flat_map(move |kind| {
-                let versions = self.state.versions_of_task(task, kind);
+                let versions = self.state.versions().versions_of_task(task, kind);
                 versions.map(move |sent| PayloadRef {
                     key: (kind, sent.sent_id),
                     source_id: sent.object_id,
@@ -76,7 +76,7 @@ impl AssignmentSource for NodeAssignments<'_> {
         Some(match kind {
             Kind::Secret => {
                 let mut secret = Secret::clone(state.secret(object_id)?);
-                secret.is_from_source = state.is_from_source(&secret, &data);
+                secret.is_from_source = state.unsaved().is_from_source(&secret, &data);
                 secret.spec.as_mut()?.data = data;
                 secret.created_by.clear();
                 secret.is_generated = secret.is_generated_version(payload.version);
@@ -96,7 +96,7 @@ impl AssignmentSource for NodeAssignments<'_> {
     }
 
     fn needed_payloads(&self) -> impl Fn(&PayloadKey) -> bool {
-        let needed = self.state.assignment_set(self.node_id);
+        let needed = self.state.versions().assignment_set(self.node_id);
         move |(kind, id)| match kind {
             Kind::Secret => needed.needs_secret(id),
             Kind::Config => needed.needs_config(id),

@@ -32,7 +32,7 @@ pub(super) async fn check(
     let must_wait = |state: &State| {
         let level = state.cluster().map_or(0, |it| it.feature_level);
         level >= VARIABLES_LEVEL
-            && (held.is_partial || !state.keeps_tasks_running(node_id, &held.values))
+            && (held.is_partial || !state.unsaved().keeps_tasks_running(node_id, &held.values))
     };
     if !dispatcher.pending_recoveries.is_empty() && core.read(must_wait) {
         return Err(Status::unavailable(
@@ -63,7 +63,7 @@ pub(super) async fn check(
         if !held.is_partial {
             log_lost_values(node, &held.values);
         }
-        let unsaved = state.unsaved_values(node, held);
+        let unsaved = state.unsaved().unsaved_values(node, held);
         let is_recorded = unsaved.values == recorded.values
             && unsaved.is_partial == recorded.is_partial
             && !recorded.is_approved;

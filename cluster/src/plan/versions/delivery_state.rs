@@ -66,12 +66,12 @@ impl DeliveryState {
 
 /// Returns the delivery state for one secret or config of a task that hasn't terminated.
 pub fn delivery_state(state: &State, task: &Task, object: PayloadId<'_>) -> DeliveryState {
-    let blockers = state.overwrite_blockers(task);
+    let blockers = state.versions().overwrite_blockers(task);
     let current = state.current_version(object);
     let may_change = wanted_version(task, object.id) != current
-        || state.is_unchecked(task)
+        || state.versions().is_unchecked(task)
         || has_unverified_files(task)
-        || state.order_for_node(task).0 != 0
+        || state.versions().order_for_node(task).0 != 0
             && !is_confirmed(task)
             && order_problem(task).is_none()
             && can_change(state, task);
@@ -104,7 +104,7 @@ pub fn delivery_state(state: &State, task: &Task, object: PayloadId<'_>) -> Deli
 
 /// Returns true if an update must replace the task because of its secrets and configs.
 pub fn is_replaced(state: &State, service: &Service, task: &Task) -> bool {
-    !state.holds_current_versions(task)
+    !state.versions().holds_current_versions(task)
         && ServiceView::new(state, service).method(task) == DeliveryState::Replaced
 }
 
@@ -135,7 +135,7 @@ impl ServiceView<'_> {
         if observed_state(task) < TaskState::Assigned {
             return DeliveryState::InPlace;
         }
-        match self.state.overwrite_blockers(task).first() {
+        match self.state.versions().overwrite_blockers(task).first() {
             Some((.., OverwriteBlocker::Unchecked)) => return DeliveryState::Unchecked,
             Some((.., OverwriteBlocker::Newer)) => return DeliveryState::Newer,
             None => {}
@@ -163,9 +163,9 @@ impl ServiceView<'_> {
     /// Returns true if both the service's policy and the task's node allow changing its files.
     pub(super) fn can_update_in_place(&self, task: &Task) -> bool {
         let is_latest = || {
-            self.state.has_current_order(task)
-                || self.state.holds_invalid_value(task)
-                    && self.state.valid_versions(task) == task.contents().versions
+            self.state.versions().has_current_order(task)
+                || self.state.versions().holds_invalid_value(task)
+                    && self.state.versions().valid_versions(task) == task.contents().versions
         };
         let has_given_up =
             order_problem(task).is_some_and(|report| report.impossible) && is_latest();
@@ -177,7 +177,7 @@ impl ServiceView<'_> {
     /// Returns true if a store has invalidated one of a task's values, and only a new task can get
     /// the valid one.
     pub(super) fn needs_urgent_replacement(&self, task: &Task) -> bool {
-        self.state.holds_invalid_value(task)
+        self.state.versions().holds_invalid_value(task)
             && matches!(self.rules.mode, Mode::Automatic | Mode::Rolling)
             && !self.can_fix_in_place(task)
     }
@@ -187,7 +187,7 @@ impl ServiceView<'_> {
         self.can_update_in_place(task)
             && !self
                 .state
-                .changes_variable(task, &self.state.valid_versions(task))
+                .changes_variable(task, &self.state.versions().valid_versions(task))
     }
 
     pub(super) fn has_urgent_replacement(&self) -> bool {

@@ -190,7 +190,7 @@ impl<'a> ServiceView<'a> {
     /// next batch of running tasks.
     fn order_changes(&self, now: OffsetDateTime, plan: &mut VersionPlan) {
         let mut behind: Vec<&Task> = self.live_tasks().collect();
-        behind.retain(|task| self.state.needs_order(task));
+        behind.retain(|task| self.state.versions().needs_order(task));
         if behind.is_empty() {
             return;
         }
@@ -204,7 +204,7 @@ impl<'a> ServiceView<'a> {
         // An invalidated value is replaced even if updates to the task's other files are blocked.
         let gets_valid = |task: &Task| {
             self.can_fix_in_place(task)
-                && self.state.valid_versions(task) != task.contents().versions
+                && self.state.versions().valid_versions(task) != task.contents().versions
         };
         behind.retain(|task| gets_all(task) || gets_valid(task));
         if behind.is_empty() {
@@ -242,7 +242,7 @@ impl<'a> ServiceView<'a> {
             return false;
         };
         if !is_confirmed(task) {
-            let (sent, _) = self.state.order_for_node(task);
+            let (sent, _) = self.state.versions().order_for_node(task);
             return sent > report_of(task).map_or(0, |report| report.changed)
                 && observed_state(task) == TaskState::Running
                 && order_problem(task).is_none()

@@ -99,7 +99,7 @@ pub(crate) fn is_retried(state: &State, service: &Service, last: &Task) -> bool 
         Outcome::Crashed | Outcome::Lost => {
             failed_trial
                 || held().any(|it| it.is_safe() && it.failed_task().is_some())
-                || !state.holds_current_versions(last)
+                || !state.versions().holds_current_versions(last)
                     && view.method(last) == DeliveryState::Replaced
         }
         // A program that exits with 0 may have done its work. A one-off task often inherits an

@@ -288,7 +288,8 @@ impl<'a> ServiceView<'a> {
         }
         let is_active = |task: &Task| !is_final(task) && is_reachable(self.state, task);
         let mut is_monitoring = false;
-        for attempt in attempts.filter(|it| is_active(it.task) && !self.state.is_unchecked(it.task))
+        for attempt in
+            attempts.filter(|it| is_active(it.task) && !self.state.versions().is_unchecked(it.task))
         {
             let is_awaited = trying.iter().any(|it| it.id == attempt.task.id);
             let Evidence::For(until) = attempt.evidence() else {

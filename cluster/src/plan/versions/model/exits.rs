@@ -251,7 +251,7 @@ fn a_slow_start_on_a_stock_engine_extends_the_trial() {
     task.status = Some(status(TaskState::Starting, 0));
     for (delay, expected) in [(300, 0), (2000, 12_000), (5200, 180_000), (60_000, 360_000)] {
         let mut running = status(TaskState::Running, delay);
-        state.estimate_health_check(&task, &mut running);
+        state.versions().estimate_health_check(&task, &mut running);
         assert_eq!(
             running.contents.map_or(0, |it| it.health_check_millis),
             expected
