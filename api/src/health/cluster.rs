@@ -11,7 +11,7 @@ use waxseal_cluster::{
     objects::{Cluster, KeyRotation, NodeRole, recovery::Cause},
     plan::nodes_without_newest_keys,
     trust::{
-        admission::{Hold, holds},
+        admission::{Blocker, blockers},
         ca_change::verifier_of,
         keys,
         unlock_key::{self, name_or_id},
@@ -23,7 +23,7 @@ use crate::{
     json::common::timestamp_text,
     waxseal::{
         identity::Report,
-        root_ca::{has_held_nodes, rotation_wait_reason},
+        root_ca::{has_blocked_nodes, rotation_wait_reason},
     },
 };
 
@@ -157,9 +157,14 @@ pub(super) fn with_backup_command(state: &State, finding: Finding) -> Finding {
 }
 
 fn approvals(inputs: &Inputs, state: &State, findings: &mut Vec<Finding>) {
-    let mut held: Vec<_> = (state.nodes().map(|it| (it, holds(state, it, inputs.now)))).collect();
-    held.retain(|(_, holds)| !holds.is_empty());
-    let restored = held.iter().filter(|it| it.1.contains(&Hold::Restored));
+    let mut blocked: Vec<_> = (state
+        .nodes()
+        .map(|it| (it, blockers(state, it, inputs.now))))
+    .collect();
+    blocked.retain(|(_, blockers)| !blockers.is_empty());
+    let restored = blocked
+        .iter()
+        .filter(|it| it.1.contains(&Blocker::Restored));
     let restored = restored.count();
     if restored > 0 {
         let text = format!(
@@ -172,9 +177,9 @@ fn approvals(inputs: &Inputs, state: &State, findings: &mut Vec<Finding>) {
         );
         findings.push(found);
     }
-    for (node, holds) in held {
+    for (node, blockers) in blocked {
         let name = name_or_id(node);
-        if holds.contains(&Hold::UnsavedValues) {
+        if blockers.contains(&Blocker::UnsavedValues) {
             let text = format!(
                 "node {name} is waiting because its tasks have secret or config values that the \
                  managers lost in a recovery"
@@ -184,7 +189,7 @@ fn approvals(inputs: &Inputs, state: &State, findings: &mut Vec<Finding>) {
                 "save the values, and then approve the node; waxseal node returns shows the commands",
             ));
         }
-        if holds.contains(&Hold::KeyApproval) {
+        if blockers.contains(&Blocker::KeyApproval) {
             let text = format!("node {name} is waiting for approval to rejoin");
             findings.push(finding(Code::NodesAwaitApproval, text).about(node_subject(node)));
         }
@@ -196,7 +201,7 @@ fn root_rotation(inputs: &Inputs, state: &State, cluster: &Cluster) -> Option<Fi
     let wait = rotation_wait_reason(state, inputs.now)?;
     let text = format!("the root rotation is waiting for {wait}");
     let mut found = finding(Code::RootRotationWaiting, text);
-    if has_held_nodes(state, inputs.now) {
+    if has_blocked_nodes(state, inputs.now) {
         found = found.fix("approve each node that is waiting to rejoin");
         found = found.inspect(&["node", "returns"]);
     }

@@ -20,7 +20,7 @@ use waxseal_cluster::{
     },
     timestamp,
     trust::{
-        admission::{Hold, holds},
+        admission::{Blocker, blockers},
         rejoin,
     },
 };
@@ -143,7 +143,7 @@ async fn list(State(api): State<ApiState>) -> Result<Response, Problem> {
                     .collect(),
                 reconnecting: state
                     .nodes()
-                    .filter(|it| it.unsaved_values.is_some() && holds(state, it, now).is_empty())
+                    .filter(|it| it.unsaved_values.is_some() && blockers(state, it, now).is_empty())
                     .map(|it| it.id.clone())
                     .collect(),
             }
@@ -157,14 +157,14 @@ fn rejoining_node(
     node: &Node,
     now: time::OffsetDateTime,
 ) -> Option<ReturningNode> {
-    let (holds, now) = (holds(state, node, now), &timestamp(now));
+    let (blockers, now) = (blockers(state, node, now), &timestamp(now));
     let waiting = rejoin::pending_rejoin(node, now).map(|pending| Waiting {
         key: hex::encode(&pending.public_key_digest),
         addr: pending.addr.clone(),
         since: timestamp_text(pending.since.as_ref()),
         asked_at: timestamp_text(pending.asked_at.as_ref()),
         reason: pending.reason.clone(),
-        approved: !holds.contains(&Hold::KeyApproval),
+        approved: !blockers.contains(&Blocker::KeyApproval),
         is_unverified: pending.is_unverified,
     });
     let possible_clone = rejoin::possible_clone(node, now).map(|clone| PossibleClone {
@@ -174,11 +174,11 @@ fn rejoining_node(
         count: clone.count,
         replaced: Some(!rejoin::may_rejoin_with(node, &clone.serial)),
     });
-    let restored = holds.contains(&Hold::Restored);
+    let restored = blockers.contains(&Blocker::Restored);
     let held = node
         .unsaved_values
         .as_ref()
-        .filter(|_| holds.contains(&Hold::UnsavedValues));
+        .filter(|_| blockers.contains(&Blocker::UnsavedValues));
     let shown = waiting.is_some() || possible_clone.is_some() || restored || held.is_some();
     let values = held.iter().flat_map(|it| &it.values);
     let unsaved = values.map(|it| UnsavedValue {
@@ -275,8 +275,8 @@ async fn approve(
         Ok::<_, ApiError>(())
     };
     let refuse = |text: String| ApiError::rpc(Code::FailedPrecondition, text);
-    let is_held = node.is_held() || body.discard_unsaved && node.unsaved_values.is_some();
-    if (awaits_approval(&node) || is_held) && pending.is_none() {
+    let is_blocked = node.is_blocked() || body.discard_unsaved && node.unsaved_values.is_some();
+    if (awaits_approval(&node) || is_blocked) && pending.is_none() {
         let held = node.clone();
         if !awaits_approval(&node)
             && !body.discard_unsaved
@@ -327,7 +327,7 @@ async fn approve(
         .into());
     }
     discard().await?;
-    if awaits_approval(&node) || is_held {
+    if awaits_approval(&node) || is_blocked {
         api.propose(actor.clone(), readmit).await?;
     }
     let op = Op::ApproveReturn(ApproveReturn {

@@ -20,7 +20,7 @@ use waxseal_cluster::{
     objects::{Cluster as ClusterObject, Laggards, PastIssuer, RootCa, RootRotation},
     plan::{rotation_view, unprepared_nodes},
     signing_certificate,
-    trust::{admission::holds, ca_change, expiry::ClusterCa},
+    trust::{admission::blockers, ca_change, expiry::ClusterCa},
 };
 
 pub(crate) use self::commands::rotate_to;
@@ -135,8 +135,8 @@ pub(crate) fn rotation_wait_reason(
 
 /// Returns true if a node can't renew until an operator lets it rejoin. Such a node may have the
 /// only copy of a secret, so the advice must not be to remove or quarantine it.
-pub(crate) fn has_held_nodes(state: &waxseal_cluster::State, now: OffsetDateTime) -> bool {
-    state.nodes().any(|it| !holds(state, it, now).is_empty())
+pub(crate) fn has_blocked_nodes(state: &waxseal_cluster::State, now: OffsetDateTime) -> bool {
+    state.nodes().any(|it| !blockers(state, it, now).is_empty())
 }
 
 fn summary(
@@ -189,7 +189,7 @@ fn summary(
         compromised: rotation.is_some_and(|rotation| rotation.compromised),
         nodes_total: nodes.len(),
         nodes_done: done,
-        waits_for: (plan.wait).map(|it| wait_text(it, rotation, has_held_nodes(state, now))),
+        waits_for: (plan.wait).map(|it| wait_text(it, rotation, has_blocked_nodes(state, now))),
         wait_cause: plan.wait.map(wait_cause),
         estimated_end: started_at
             .filter(|_| matches!(plan.wait, Some(Wait::Members { .. })))
@@ -259,7 +259,7 @@ fn estimate(
     now.checked_add(each * left)
 }
 
-fn wait_text(wait: Wait, rotation: Option<&RootRotation>, has_held: bool) -> String {
+fn wait_text(wait: Wait, rotation: Option<&RootRotation>, has_blocked: bool) -> String {
     // If the operator already set a deadline, show it instead of giving advice.
     let deadline = rotation.and_then(|rotation| rotation.deadline.as_ref());
     let end = deadline.and_then(date_time).map(|end| {
@@ -270,7 +270,7 @@ fn wait_text(wait: Wait, rotation: Option<&RootRotation>, has_held: bool) -> Str
     match wait {
         Wait::Members { .. } => cause,
         Wait::Absent { .. } if let Some(end) = end => format!("{cause}; the wait ends at {end}"),
-        Wait::Absent { .. } if has_held => {
+        Wait::Absent { .. } if has_blocked => {
             format!("{cause}; first approve the nodes that `waxseal node returns` lists")
         }
         Wait::Absent { .. } => format!(

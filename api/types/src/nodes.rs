@@ -40,7 +40,7 @@ pub struct ReturningNode {
 
 impl ReturningNode {
     /// Returns true if the node's values prevent it from rejoining.
-    pub fn is_held(&self) -> bool {
+    pub fn is_blocked(&self) -> bool {
         !self.unsaved_values.is_empty() || self.has_unlisted_values
     }
 

@@ -41,7 +41,7 @@ pub enum SessionStatus {
         /// The last error.
         error: String,
         /// True if a manager responded that an operator must let this node rejoin.
-        is_held: bool,
+        is_blocked: bool,
     },
     /// A manager has registered this node.
     Registered {

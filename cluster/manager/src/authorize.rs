@@ -5,7 +5,7 @@ use waxseal_ca::{NodeIdentity, Role};
 use waxseal_cluster::{
     State,
     objects::NodeRole,
-    trust::admission::{self, Admission, Call, Hold, Rejection, admit, is_moving_engine},
+    trust::admission::{self, Admission, Blocker, Call, Rejection, admit, is_moving_engine},
 };
 use waxseal_wire::{Peer, Reason, Retain, unknown_node_status};
 
@@ -93,26 +93,26 @@ pub(crate) fn retain(core: &Core, state: &State, identity: &NodeIdentity) -> Ret
 pub(crate) fn to_result(decided: Admission, peer: &NodeIdentity) -> Result<(), Status> {
     match decided {
         Admission::Accept => Ok(()),
-        Admission::Wait(hold) => Err(hold_status(hold, &peer.node_id)),
+        Admission::Wait(blocker) => Err(blocker_status(blocker, &peer.node_id)),
         Admission::Reject(rejection) => Err(rejection_status(rejection, peer)),
     }
 }
 
-pub(crate) fn hold_status(hold: Hold, node_id: &str) -> Status {
-    match hold {
-        Hold::KeyApproval => awaits_approval(format!(
+pub(crate) fn blocker_status(blocker: Blocker, node_id: &str) -> Status {
+    match blocker {
+        Blocker::KeyApproval => awaits_approval(format!(
             "the cluster has no record of this node's certificate; run `waxseal node approve \
              {node_id}` on a manager"
         )),
-        Hold::Restored => awaits_approval(format!(
+        Blocker::Restored => awaits_approval(format!(
             "the cluster was restored from a backup and this node is waiting for approval; run \
              `waxseal node approve {node_id}` on a manager"
         )),
-        Hold::UnsavedValues => Reason::UnsavedValues.attach(Status::unavailable(
+        Blocker::UnsavedValues => Reason::UnsavedValues.attach(Status::unavailable(
             "a task on this node has a secret or config value that the managers have lost; run \
              `waxseal node returns` on a manager to see how to save it",
         )),
-        Hold::MovingEngine => Reason::TryAgain.attach(moving_engine(node_id)),
+        Blocker::MovingEngine => Reason::TryAgain.attach(moving_engine(node_id)),
     }
 }
 

@@ -1,7 +1,7 @@
 //! Decides whether this manager may vote, campaign, or take over.
 //!
 //! openraft assumes that a member's disk keeps everything it acknowledged, and that one process
-//! holds each membership. These checks stop a manager if either assumption may be false. They can
+//! owns each membership. These checks stop a manager if either assumption may be false. They can
 //! only reject; openraft makes all other decisions.
 
 use std::{
@@ -35,7 +35,7 @@ pub(crate) enum Ineligible {
     #[error("the swarm was re-created without this manager")]
     LeftBehind,
     #[error("another host holds this manager's membership")]
-    HeldElsewhere,
+    OwnedElsewhere,
     #[error("this manager's disk is full")]
     DiskFull,
     #[error("this manager's disk is not responding")]
@@ -81,7 +81,7 @@ pub(crate) fn may_take_over(group: &Group) -> Result<(), Ineligible> {
 
 fn may_lead(group: &Group) -> Result<(), Ineligible> {
     if group.hosts.refusal().is_some() {
-        return Err(Ineligible::HeldElsewhere);
+        return Err(Ineligible::OwnedElsewhere);
     }
     may_vote(group, u64::MAX, group.last_log())
 }

@@ -186,12 +186,12 @@ impl State {
     pub(super) fn set_unsaved_values(&mut self, op: &SetUnsavedValues, stamp: &Stamp) -> Effect {
         let ids: BTreeSet<_> = op.node_ids.iter().collect();
         self.change_nodes(ids, stamp, |node| {
-            let was_held = node.is_held();
+            let was_blocked = node.is_blocked();
             let held = node.unsaved_values.as_mut()?;
             held.values.clone_from(&op.values);
             held.is_partial = op.is_partial;
             held.is_approved = false;
-            if node.unsaved_values.take_if(|it| it.is_clear()).is_some() && was_held {
+            if node.unsaved_values.take_if(|it| it.is_clear()).is_some() && was_blocked {
                 // The node's reconnection period starts now.
                 node.restored.get_or_insert_default().approved_at = Some(stamp.time);
             }

@@ -17,7 +17,7 @@ use crate::{
         nodes::{desired_role, has_joined, is_uncertified, node_state},
     },
     observed_state, timestamp,
-    trust::admission::{Hold, holds},
+    trust::admission::{Blocker, blockers},
     trust::rejoin::is_revoked,
     version_of,
 };
@@ -139,7 +139,7 @@ pub fn check_nodes(
         }
         let known = node_state(node);
         let session = sessions(&node.id);
-        let awaits_key = || holds(state, node, now).contains(&Hold::KeyApproval);
+        let awaits_key = || blockers(state, node, now).contains(&Blocker::KeyApproval);
         let judged = match session {
             // A node with an open session has presented a valid certificate.
             _ if session.is_none_or(|session| !session.open) && is_revoked(state, node, now) => {
@@ -160,7 +160,7 @@ pub fn check_nodes(
                 plan.wake(left);
                 Some((NodeState::Unknown, "waiting for the takeover on this host"))
             }
-            (None, _) if session.is_some() && node.is_held() => {
+            (None, _) if session.is_some() && node.is_blocked() => {
                 let message = "its tasks have unsaved values; run `waxseal node returns`";
                 Some((NodeState::Unknown, message))
             }

@@ -1,7 +1,7 @@
 //! Decides which peers a node talks to.
 //!
-//! [`admit`] decides whether a manager accepts, holds, or rejects a call. The gRPC errors describe
-//! its result, and `waxseal node returns` and the findings list the same [`holds`].
+//! [`admit`] decides whether a manager accepts, delays, or rejects a call. The gRPC errors describe
+//! its result, and `waxseal node returns` and the findings list the same [`blockers`].
 //! [`admit_manager`] decides in the other direction.
 
 use std::sync::Arc;
@@ -29,14 +29,14 @@ pub enum Admission {
     /// The peer may proceed.
     Accept,
     /// The peer may be accepted later, without a new identity.
-    Wait(Hold),
+    Wait(Blocker),
     /// The peer isn't accepted with this certificate.
     Reject(Rejection),
 }
 
 /// Why a peer must wait.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Hold {
+pub enum Blocker {
     /// An operator must approve the node's key.
     KeyApproval,
     /// The node's record comes from a backup, and an operator must approve the node.
@@ -140,7 +140,7 @@ fn check(
     now: OffsetDateTime,
 ) -> Result<(), Admission> {
     let reject = |applies: bool, rejection| require(!applies, Admission::Reject(rejection));
-    let wait = |applies: bool, hold| require(!applies, Admission::Wait(hold));
+    let wait = |applies: bool, blocker| require(!applies, Admission::Wait(blocker));
     let identity = peer.identity;
     let node = state.node(&identity.node_id);
     let is_moving = is_moving_engine(state, identity);
@@ -180,16 +180,16 @@ fn check(
         if !has_record && (peer.is_vouched_for || peer.may_be_missed) {
             return Ok(());
         }
-        wait(is_moving && !has_record, Hold::MovingEngine)?;
-        wait(may_be_forged, Hold::KeyApproval)?;
+        wait(is_moving && !has_record, Blocker::MovingEngine)?;
+        wait(may_be_forged, Blocker::KeyApproval)?;
         let is_manager = peer.is_newer_manager.unwrap_or(is_recorded_manager);
         return reject(!is_manager && call == Call::Raft, Rejection::RoleChanged);
     }
     // 4. Otherwise, the node's record decides, so role changes take effect immediately.
     reject(is_moving && !has_record, Rejection::MovingEngine)?;
     let node = node.ok_or(Admission::Reject(Rejection::UnknownNode))?;
-    wait(may_be_forged, Hold::KeyApproval)?;
-    wait(awaits_approval(node), Hold::Restored)?;
+    wait(may_be_forged, Blocker::KeyApproval)?;
+    wait(awaits_approval(node), Blocker::Restored)?;
     let has_other_role = role_of(node.role()) != identity.role;
     reject(
         has_other_role && call != Call::Certificate,
@@ -263,18 +263,18 @@ pub fn admit_manager(
     is_listed.then_some(()).ok_or(Distrust::Unlisted)
 }
 
-/// Returns the holds on a node that only an operator can resolve.
-pub fn holds(state: &State, node: &Node, now: OffsetDateTime) -> Vec<Hold> {
+/// Returns the reasons for blocking a node that only an operator can resolve.
+pub fn blockers(state: &State, node: &Node, now: OffsetDateTime) -> Vec<Blocker> {
     let now = timestamp(now);
     let pending = pending_rejoin(node, &now);
     let needs_key = pending.is_some_and(|it| !is_approved(node, &it.public_key_digest, &now));
-    let has_unsaved = node.is_held() && !state.unsaved().is_released(node);
-    let holds = [
-        needs_key.then_some(Hold::KeyApproval),
-        awaits_approval(node).then_some(Hold::Restored),
-        has_unsaved.then_some(Hold::UnsavedValues),
+    let has_unsaved = node.is_blocked() && !state.unsaved().is_released(node);
+    let blockers = [
+        needs_key.then_some(Blocker::KeyApproval),
+        awaits_approval(node).then_some(Blocker::Restored),
+        has_unsaved.then_some(Blocker::UnsavedValues),
     ];
-    holds.into_iter().flatten().collect()
+    blockers.into_iter().flatten().collect()
 }
 
 /// Checks a certificate against its record. Without a record, only its chain can be checked.

@@ -18,8 +18,8 @@ use crate::{
     state::meta::Stamp,
     testing::{MANAGER, at, bootstrapped, certificate, describe, node, run},
     trust::admission::{
-        Admission, Call, Distrust, Hold, Peer, Rejection, admit, admit_manager,
-        certificate_statuses, holds,
+        Admission, Blocker, Call, Distrust, Peer, Rejection, admit, admit_manager, blockers,
+        certificate_statuses,
     },
 };
 
@@ -407,7 +407,7 @@ fn every_call_has_a_decision_for_every_kind_of_peer() {
     assert_eq!(decisions(&state, (&forged).into()), [Accept; 6]);
     demote(&mut state, 3);
     revoke(&mut state, 4);
-    let (held, worker) = (Wait(Hold::KeyApproval), Reject(NotAManager));
+    let (held, worker) = (Wait(Blocker::KeyApproval), Reject(NotAManager));
     let (demoted, unknown) = (Reject(RoleChanged), Reject(UnknownNode));
     #[rustfmt::skip]
     let table = [
@@ -459,7 +459,7 @@ fn an_approval_admits_only_the_approved_key() {
         };
         admit(state, "cluster1", peer, Call::Member, now)
     };
-    let listed = |state: &State| holds(state, state.node("n5").unwrap(), now);
+    let listed = |state: &State| blockers(state, state.node("n5").unwrap(), now);
     let public_key_digest = key(9).as_bytes().to_vec();
     let pending = PendingReturn {
         public_key_digest: public_key_digest.clone(),
@@ -473,8 +473,8 @@ fn an_approval_admits_only_the_approved_key() {
         adds_node: false,
     };
     run(&mut state, Op::NoteReturn(op)).unwrap();
-    assert_eq!(decide(&state, 9), Admission::Wait(Hold::KeyApproval));
-    assert_eq!(listed(&state), [Hold::KeyApproval]);
+    assert_eq!(decide(&state, 9), Admission::Wait(Blocker::KeyApproval));
+    assert_eq!(listed(&state), [Blocker::KeyApproval]);
     let op = ApproveReturn {
         node_id: "n5".into(),
         public_key_digest,
@@ -485,7 +485,7 @@ fn an_approval_admits_only_the_approved_key() {
         (decide(&state, 9), listed(&state)),
         (Admission::Accept, vec![])
     );
-    assert_eq!(decide(&state, 8), Admission::Wait(Hold::KeyApproval));
+    assert_eq!(decide(&state, 8), Admission::Wait(Blocker::KeyApproval));
 }
 
 #[test]
@@ -508,7 +508,7 @@ fn a_certificate_that_docker_signed_twice_is_recognized_by_its_key() {
         };
         admit(state, "cluster1", peer, Call::Certificate, NOW)
     };
-    let held = Admission::Wait(Hold::KeyApproval);
+    let held = Admission::Wait(Blocker::KeyApproval);
     assert_eq!(decide(&state, Role::Worker, 9), held);
     assert_eq!(decide(&state, Role::Worker, 5), held);
     assert_eq!(decide(&state, Role::Manager, 6), held);

@@ -104,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_was_offline_for_many_elections_is_not_held() {
+    fn a_node_that_was_offline_for_many_elections_is_not_blocked() {
         let mut state = started();
         let seen = state.position().unwrap();
         for id in 1..=MAX_LEADERSHIPS as u64 {

@@ -63,7 +63,7 @@ impl Node {
     }
 
     /// Returns true if this node's values prevented its last attempt to rejoin after a recovery.
-    pub fn is_held(&self) -> bool {
+    pub fn is_blocked(&self) -> bool {
         self.unsaved_values.iter().any(|it| !it.is_clear())
     }
 
@@ -145,9 +145,9 @@ impl<'a> UnsavedValues<'a> {
             has_new_value |= known.is_none_or(|it| it.digest != held.digest);
             true
         });
-        // A task that keeps running isn't a reason to hold the node. If the node is held anyway,
+        // A task that keeps running isn't a reason to block the node. If the node is blocked anyway,
         // the operator gets one complete list.
-        let may_rejoin = if node.is_held() {
+        let may_rejoin = if node.is_blocked() {
             !has_new_value && self.is_released(node)
         } else {
             self.keeps_tasks_running(&node.id, &report.values)
@@ -170,14 +170,14 @@ impl<'a> UnsavedValues<'a> {
         report
     }
 
-    /// Returns true if a node is held, but the managers now have all of its values.
+    /// Returns true if a node is blocked, but the managers now have all of its values.
     pub fn has_saved_all(self, node: &Node) -> bool {
-        node.is_held()
+        node.is_blocked()
             && node.unsaved_values.iter().all(|it| !it.is_partial)
             && (node.values_at_risk().iter()).all(|it| self.has_saved(&node.id, it))
     }
 
-    /// Returns true if a held node may rejoin, as long as it doesn't report any other values.
+    /// Returns true if a blocked node may rejoin, as long as it doesn't report any other values.
     pub fn is_released(self, node: &Node) -> bool {
         node.unsaved_values.iter().any(|it| it.is_approved) && self.has_saved_all(node)
     }

@@ -187,7 +187,7 @@ fn a_partial_report_holds_the_node_even_if_it_lists_nothing() {
     for is_partial in [true, true, false] {
         approve(&mut state);
         connect(&mut state, Vec::new(), is_partial);
-        assert_eq!(state.node("w1").unwrap().is_held(), is_partial);
+        assert_eq!(state.node("w1").unwrap().is_blocked(), is_partial);
     }
 }
 

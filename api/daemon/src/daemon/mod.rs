@@ -358,7 +358,7 @@ impl Daemon {
                 ))
                 .because(ErrorReason::ManagerLeftBehind))
             }
-            (Some(manager), LocalNodeState::Active) => match manager.raft.held_elsewhere() {
+            (Some(manager), LocalNodeState::Active) => match manager.raft.owned_elsewhere() {
                 None => Ok(manager),
                 Some(why) => Err(ClusterError::Unavailable(format!(
                     "This manager is not participating in the swarm: {why}"

@@ -8,7 +8,7 @@ use crate::cluster::{LocalNode, LocalNodeState, ManagerGroup};
 const FIX_AND_RESTART: &str = "fix the cause, and restart the daemon";
 const MAKE_WORKER: &str =
     "to make this node a worker instead, run waxseal node demote NODE on another manager";
-const CHECK_HOLD: &str = "if the managers are holding this node back, then on a manager, run \
+const CHECK_BLOCKED: &str = "if the managers are holding this node back, then on a manager, run \
     waxseal node returns to see what the node needs";
 
 /// What the daemon knows about this node in addition to its state.
@@ -42,8 +42,8 @@ pub enum Situation {
     LeftBehind,
     /// The managers permanently reject this node.
     Rejected,
-    /// The managers hold this worker back until an operator lets it rejoin.
-    HeldWorker,
+    /// The managers block this worker until an operator lets it rejoin.
+    BlockedWorker,
     /// This manager was demoted while it was offline.
     MissedDemotion,
     /// The join is unfinished, but the quorum may already depend on this node.
@@ -118,7 +118,7 @@ fn for_situation(situation: &Situation) -> Vec<String> {
             "run waxseal swarm leave --force on this node, then the waxseal swarm join command \
              that waxseal swarm join-token ROLE prints on a manager; the managers reject this node",
         ]),
-        Situation::HeldWorker => owned(&[
+        Situation::BlockedWorker => owned(&[
             "on a manager, run waxseal node returns to see how to approve this node; until then, \
              don't restart its tasks, because they may have the only copy of a secret",
         ]),
@@ -182,11 +182,11 @@ fn for_state(local: &LocalNode, group: Option<&ManagerGroup>) -> &'static [&'sta
              --force-new-cluster on one manager only",
         ],
         LocalNodeState::Active if !local.has_warning(Code::NoSession) => &[],
-        LocalNodeState::Active if group.is_some() => &[CHECK_HOLD],
+        LocalNodeState::Active if group.is_some() => &[CHECK_BLOCKED],
         LocalNodeState::Active => &[
             "make sure that a majority of the managers is running and unlocked, and that this node \
              can reach them",
-            CHECK_HOLD,
+            CHECK_BLOCKED,
             "if all of the managers that this node knows were replaced or moved, run waxseal \
              manager peer HOST:PORT with the address of a current manager",
         ],

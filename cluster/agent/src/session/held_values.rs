@@ -33,14 +33,14 @@ const ENGINE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Lists each value once, along with the best task to copy it from.
 ///
-/// The engine is asked about its containers only if the node `is_held`, so that a slow engine
+/// The engine is asked about its containers only if the node `is_blocked`, so that a slow engine
 /// doesn't delay ordinary sessions.
-pub(super) async fn report(context: &AgentContext, is_held: bool) -> HeldValues {
+pub(super) async fn report(context: &AgentContext, is_blocked: bool) -> HeldValues {
     let set = context.assigned.borrow().clone();
     let mut report = current(context, set.as_ref());
     let values = &mut report.values;
     // A restarted engine doesn't report that its containers are gone.
-    if let Some(gate) = context.containers.gate.as_ref().filter(|_| is_held) {
+    if let Some(gate) = context.containers.gate.as_ref().filter(|_| is_blocked) {
         let engine = DockerSocket::new(gate.socket());
         if let Ok(Ok(running)) = timeout(ENGINE_TIMEOUT, engine.running_tasks()).await {
             values.retain(|it| !it.is_container || running.contains_key(&it.task_id));

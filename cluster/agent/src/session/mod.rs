@@ -58,7 +58,7 @@ pub(crate) async fn hold_sessions(
         failures: 0,
         logged_refusal: false,
         refused_by: None,
-        is_held: false,
+        is_blocked: false,
         tried: Vec::new(),
     };
     let mut renewals = session_loop.context.renewals.subscribe();
@@ -95,7 +95,7 @@ struct SessionLoop {
     /// Address of the manager whose rejection the status currently shows.
     refused_by: Option<String>,
     /// Whether unsaved values have caused a rejection since the last session.
-    is_held: bool,
+    is_blocked: bool,
     /// The managers that have failed since the last backoff.
     tried: Vec<String>,
 }
@@ -123,7 +123,7 @@ impl SessionLoop {
         self.failures = 0;
         self.logged_refusal = false;
         self.refused_by = None;
-        self.is_held = false;
+        self.is_blocked = false;
         self.tried.clear();
         context.recent_failures().record_success(&manager.address);
         let since = context.now();
@@ -182,7 +182,7 @@ impl SessionLoop {
         description: NodeDescription,
     ) -> Result<(Streaming<SessionMessage>, SessionMessage), SessionEnd> {
         let call = "Session";
-        let held = held_values::report(&self.context, self.is_held).await;
+        let held = held_values::report(&self.context, self.is_blocked).await;
         let mut request = Request::new(SessionRequest {
             description: Some(description),
             session_id: self.session_id.clone(),
@@ -235,16 +235,16 @@ impl SessionLoop {
             SessionStatus::Failing {
                 failures,
                 error: end.to_string(),
-                is_held: matches!(
+                is_blocked: matches!(
                     end.reason(),
                     Some(Reason::AwaitsApproval | Reason::UnsavedValues)
                 ),
             }
         };
-        let is_held = end.reason() == Some(Reason::UnsavedValues);
-        if is_held && !self.is_held {
+        let is_blocked = end.reason() == Some(Reason::UnsavedValues);
+        if is_blocked && !self.is_blocked {
             // Retry soon, because the next list is checked against the engine's containers.
-            self.is_held = true;
+            self.is_blocked = true;
             self.backoff.reset();
         }
         // A closed connection gives no reason, so also log the first rejection that follows it.

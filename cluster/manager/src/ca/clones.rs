@@ -43,11 +43,11 @@ pub(crate) fn is_known(core: &Core, node_id: &str, addr: &str) -> bool {
     core.read(|state| state.node(node_id).is_some_and(|node| is_beside(node)))
 }
 
-/// Returns the error for a host that requests a session that another host already holds.
-pub(crate) fn held_elsewhere(node_id: &str, holder: Option<&str>) -> Status {
-    let holder = holder.map_or_else(String::new, |address| format!(" at {address}"));
+/// Returns the error for a host that requests a session that another host already owns.
+pub(crate) fn owned_elsewhere(node_id: &str, owner: Option<&str>) -> Status {
+    let owner = owner.map_or_else(String::new, |address| format!(" at {address}"));
     Status::already_exists(format!(
-        "another host{holder} is already connected as node {node_id}, so this host may be a copy \
+        "another host{owner} is already connected as node {node_id}, so this host may be a copy \
          of it; run `docker swarm leave --force` on the duplicate host, then join it with a token"
     ))
 }

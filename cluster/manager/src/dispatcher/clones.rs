@@ -15,19 +15,19 @@ use waxseal_wire::Peer;
 
 use super::{
     service::Dispatcher,
-    session::{Holder, SessionRequester},
+    session::{Owner, SessionRequester},
 };
 use crate::{
-    ca::clones::{self, Sighting, held_elsewhere},
+    ca::clones::{self, Sighting, owned_elsewhere},
     late_requests::CANCELLATION_WAIT,
 };
 
-/// Timeout for detecting that the session holder is gone. Nodes wait 5 s for a response.
+/// Timeout for detecting that the session owner is gone. Nodes wait 5 s for a response.
 const HOLDER_TIMEOUT: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 impl Dispatcher {
-    /// Checks that no other host holds the node's session.
+    /// Checks that no other host owns the node's session.
     ///
     /// # Errors
     /// Returns `AlreadyExists`. The caller retries and succeeds once the other host is gone.
@@ -36,29 +36,29 @@ impl Dispatcher {
         identity: &NodeIdentity,
         asker: SessionRequester<'_>,
     ) -> Result<(), Status> {
-        let Some(holder) = self.sessions.held_by_other(asker) else {
+        let Some(owner) = self.sessions.owned_by_other(asker) else {
             return if self.is_known_clone(asker) {
-                Err(held_elsewhere(asker.node_id, None))
+                Err(owned_elsewhere(asker.node_id, None))
             } else {
                 Ok(())
             };
         };
         let begun = Instant::now();
-        while holder.is_alive() && begun.elapsed() < CANCELLATION_WAIT {
+        while owner.is_alive() && begun.elapsed() < CANCELLATION_WAIT {
             sleep(POLL_INTERVAL).await;
         }
-        // A single request could be the holder's own, delayed by the network. A copy keeps asking.
-        let is_repeated = holder.contest(&asker) == Holder::Alive;
+        // A single request could be the owner's own, delayed by the network. A copy keeps asking.
+        let is_repeated = owner.contest(&asker) == Owner::Alive;
         let until = begun + HOLDER_TIMEOUT;
         let found = loop {
-            match holder.contest(&asker) {
-                Holder::Unconfirmed if Instant::now() < until => sleep(POLL_INTERVAL).await,
+            match owner.contest(&asker) {
+                Owner::Unconfirmed if Instant::now() < until => sleep(POLL_INTERVAL).await,
                 found => break found,
             }
         };
         match found {
-            Holder::Gone if !self.is_known_clone(asker) => return Ok(()),
-            Holder::Alive if is_repeated => {
+            Owner::Gone if !self.is_known_clone(asker) => return Ok(()),
+            Owner::Alive if is_repeated => {
                 let sighting = Sighting {
                     node_id: identity.node_id.clone(),
                     serial: identity.serial.as_bytes().to_vec(),
@@ -67,11 +67,11 @@ impl Dispatcher {
                 };
                 clones::note(&self.core, sighting).await;
             }
-            Holder::Gone | Holder::Unconfirmed | Holder::Alive => {}
+            Owner::Gone | Owner::Unconfirmed | Owner::Alive => {}
         }
-        Err(held_elsewhere(
+        Err(owned_elsewhere(
             asker.node_id,
-            Some(&holder.address.to_string()),
+            Some(&owner.address.to_string()),
         ))
     }
 

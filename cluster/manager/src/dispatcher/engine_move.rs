@@ -42,7 +42,7 @@ pub(super) fn roots(node: &Node, cluster: &Cluster) -> Vec<u8> {
     roots
 }
 
-/// Returns the pending move of the engine that holds the node's session, once the gate's root CA is
+/// Returns the pending move of the engine that owns the node's session, once the gate's root CA is
 /// known. After a takeover, the session belongs to the daemon, which must not be redirected.
 fn ready(node: &Node) -> Option<&EngineMove> {
     let gate = node

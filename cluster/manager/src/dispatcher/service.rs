@@ -24,7 +24,7 @@ use waxseal_cluster::{
     },
     plan::{PERIOD_SPREAD, heartbeat_period},
     random_id, serial_of,
-    trust::admission::{Admission, Call, Hold},
+    trust::admission::{Admission, Blocker, Call},
 };
 use waxseal_wire::{
     Peer as Caller,
@@ -82,7 +82,7 @@ impl Dispatcher {
     /// Fails if an operator must approve the caller's key, and lists the caller for approval.
     async fn record_unknown_key(&self, caller: &Caller) -> Result<(), Status> {
         let decided = authorize::decide_on_caller(&self.core, caller, Call::Member)?;
-        if decided == Admission::Wait(Hold::KeyApproval)
+        if decided == Admission::Wait(Blocker::KeyApproval)
             && let Some(public_key) = caller.key()
         {
             let NodeIdentity {
@@ -94,7 +94,7 @@ impl Dispatcher {
             };
             let addr = caller.address.ip().to_canonical().to_string();
             let reason = ReclaimWait::Unrecorded;
-            self.sessions.record_held(node_id);
+            self.sessions.record_blocked(node_id);
             let waiting = await_approval(&self.core, node_id, presented, &reason, &addr);
             return Err(authorize::awaits_approval(waiting.await?));
         }
@@ -233,7 +233,7 @@ impl dispatcher_server::Dispatcher for Dispatcher {
         let description = description::sanitize(request.get_mut().description.take())?;
         self.leadership.record(&self.core).await?;
         unsaved::check(self, &identity.node_id, request.get_mut()).await?;
-        // 2. Check that no other host holds the session, and rate-limit new sessions.
+        // 2. Check that no other host owns the session, and rate-limit new sessions.
         let asker = SessionRequester {
             node_id: &identity.node_id,
             shown_id: &request.get_ref().session_id,

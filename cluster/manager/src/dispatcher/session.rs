@@ -31,7 +31,7 @@ const REGISTRATIONS: usize = 2 * RATE_LIMIT;
 const ROOT_TURNS: usize = 256;
 /// How long a node can be silent before its heartbeat is overdue, in tenths of the period.
 const OVERDUE_TENTHS: u32 = 15;
-/// Maximum time that a process with a new address waits for a heartbeat from the session holder.
+/// Maximum time that a process with a new address waits for a heartbeat from the session owner.
 /// This is two heartbeats at the usual period.
 const MOVED_TIMEOUT: Duration = Duration::from_secs(10);
 /// A process that wants a session retries much sooner than this, so a later request is unrelated.
@@ -91,14 +91,14 @@ struct Beat {
     contested: Option<(Duration, Duration)>,
 }
 
-/// State of the process that holds a node's session when another process requests it.
+/// State of the process that owns a node's session when another process requests it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Holder {
-    /// The holder closed the session or missed a heartbeat.
+pub(crate) enum Owner {
+    /// The owner closed the session or missed a heartbeat.
     Gone,
-    /// The holder hasn't sent a heartbeat since the request.
+    /// The owner hasn't sent a heartbeat since the request.
     Unconfirmed,
-    /// The holder has sent a heartbeat since the request, so there are two processes.
+    /// The owner has sent a heartbeat since the request, so there are two processes.
     Alive,
 }
 
@@ -164,7 +164,7 @@ impl Session {
     }
 
     /// Handles a session request from another process, or from the same process at a new address.
-    pub(super) fn contest(&self, asker: &SessionRequester<'_>) -> Holder {
+    pub(super) fn contest(&self, asker: &SessionRequester<'_>) -> Owner {
         let now = self.awake_clock.now();
         let mut beat = self.beat.lock();
         let contested = match beat.contested {
@@ -176,17 +176,17 @@ impl Session {
         // A caller that has the session ID is usually the same process after a lost connection.
         let has_moved = self.id == asker.shown_id && now.saturating_sub(contested) > MOVED_TIMEOUT;
         if !self.is_open() || now.saturating_sub(beat.last) > overdue {
-            Holder::Gone
+            Owner::Gone
         } else if beat.last > contested {
-            Holder::Alive
+            Owner::Alive
         } else if has_moved {
-            Holder::Gone
+            Owner::Gone
         } else {
-            Holder::Unconfirmed
+            Owner::Unconfirmed
         }
     }
 
-    /// Returns true while the session holder is sending heartbeats.
+    /// Returns true while the session owner is sending heartbeats.
     pub(crate) fn is_alive(&self) -> bool {
         let beat = *self.beat.lock();
         let age = self.awake_clock.now().saturating_sub(beat.last);
@@ -239,7 +239,7 @@ pub(crate) struct Sessions {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct SessionRequester<'a> {
     pub(crate) node_id: &'a str,
-    /// ID of the caller's last session, which is known only to the process that held it.
+    /// ID of the caller's last session, which is known only to the process that owned it.
     pub(crate) shown_id: &'a str,
     pub(crate) address: IpAddr,
     /// Remote address of the caller's connection.
@@ -252,7 +252,7 @@ struct Table {
     sessions: BTreeMap<String, Arc<Session>>,
     registrations: BTreeMap<String, VecDeque<Instant>>,
     /// When each node with unsaved values last asked for a session, on the awake clock.
-    held: BTreeMap<String, Duration>,
+    blocked: BTreeMap<String, Duration>,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -289,7 +289,7 @@ impl Sessions {
             certificate,
         } = asker;
         let mut table = self.table.lock();
-        table.held.remove(node_id);
+        table.blocked.remove(node_id);
         let now = Instant::now();
         let recent = table.registrations.entry(node_id.to_owned()).or_default();
         if !try_record_call(recent, now, REGISTRATIONS) {
@@ -354,7 +354,7 @@ impl Sessions {
 
     /// Returns the node's session if it may belong to a process other than the caller. A copy of a
     /// running virtual machine also has the session ID, but its address is different.
-    pub(super) fn held_by_other(&self, asker: SessionRequester<'_>) -> Option<Arc<Session>> {
+    pub(super) fn owned_by_other(&self, asker: SessionRequester<'_>) -> Option<Arc<Session>> {
         let session = self.for_node(asker.node_id)?;
         let is_known = session.id == asker.shown_id && session.address == asker.address;
         let is_its = is_known || session.caller == asker.caller;
@@ -375,17 +375,17 @@ impl Sessions {
     }
 
     /// Records that a node's request for a session must wait for an operator.
-    pub(super) fn record_held(&self, node_id: &str) {
+    pub(super) fn record_blocked(&self, node_id: &str) {
         let now = self.awake_clock.now();
-        self.table.lock().held.insert(node_id.to_owned(), now);
+        self.table.lock().blocked.insert(node_id.to_owned(), now);
     }
 
-    /// Returns a node's last heartbeat. A held node's requests for a session count as heartbeats.
+    /// Returns a node's last heartbeat. A blocked node's requests for a session count as heartbeats.
     pub(crate) fn heartbeat(&self, node_id: &str) -> Option<Heartbeat> {
         /// A node waits up to 8 seconds between requests, and it also tries the lost managers.
         const HELD_PERIOD: Duration = Duration::from_secs(30);
-        let asked_at = self.table.lock().held.get(node_id).copied();
-        let held = asked_at.map(|at| Heartbeat {
+        let asked_at = self.table.lock().blocked.get(node_id).copied();
+        let blocked = asked_at.map(|at| Heartbeat {
             age: signed(self.awake_clock.now().saturating_sub(at)),
             period: signed(HELD_PERIOD),
             interrupted: false,
@@ -393,8 +393,8 @@ impl Sessions {
         });
         // A request with a forged certificate must not hide the real node's heartbeats.
         let session = self.for_node(node_id);
-        let held = held.filter(|_| session.as_ref().is_none_or(|it| !it.is_alive()));
-        let beats = session.map(|it| it.heartbeat()).into_iter().chain(held);
+        let blocked = blocked.filter(|_| session.as_ref().is_none_or(|it| !it.is_alive()));
+        let beats = session.map(|it| it.heartbeat()).into_iter().chain(blocked);
         beats.min_by_key(|it| it.age)
     }
 
@@ -583,39 +583,39 @@ mod tests {
     }
 
     #[test]
-    fn a_session_is_held_while_its_process_sends_heartbeats() {
+    fn a_process_owns_its_session_while_it_sends_heartbeats() {
         let sessions = sessions(CancellationToken::new());
-        let held = sessions.open(asker("n1", ""), "one".into(), PERIOD);
-        let held = held.unwrap();
+        let owned = sessions.open(asker("n1", ""), "one".into(), PERIOD);
+        let owned = owned.unwrap();
         assert!(
-            sessions.held_by_other(asker("n1", "one")).is_none(),
+            sessions.owned_by_other(asker("n1", "one")).is_none(),
             "itself"
         );
-        assert!(sessions.held_by_other(asker("n1", "")).is_none(), "itself");
+        assert!(sessions.owned_by_other(asker("n1", "")).is_none(), "itself");
         let other = SessionRequester {
             caller: SocketAddr::from(([192, 0, 2, 1], 2)),
             ..asker("n1", "")
         };
-        assert!(sessions.held_by_other(other).is_some());
+        assert!(sessions.owned_by_other(other).is_some());
         let copied = SessionRequester {
             address: IpAddr::from([192, 0, 2, 2]),
             shown_id: "one",
             ..other
         };
-        assert!(sessions.held_by_other(copied).is_some());
-        assert_eq!(held.contest(&other), Holder::Unconfirmed);
-        held.beat(PERIOD);
-        assert_eq!(held.contest(&other), Holder::Alive);
-        held.beat(Duration::ZERO);
-        assert_eq!(held.contest(&other), Holder::Gone, "it missed a heartbeat");
-        held.beat(PERIOD);
-        assert!(!held.heartbeat().open);
-        held.mark_recorded();
-        assert!(held.heartbeat().open);
-        held.leave();
-        assert_eq!(held.contest(&other), Holder::Gone);
-        assert!(sessions.held_by_other(other).is_none());
-        assert!(!held.heartbeat().open);
+        assert!(sessions.owned_by_other(copied).is_some());
+        assert_eq!(owned.contest(&other), Owner::Unconfirmed);
+        owned.beat(PERIOD);
+        assert_eq!(owned.contest(&other), Owner::Alive);
+        owned.beat(Duration::ZERO);
+        assert_eq!(owned.contest(&other), Owner::Gone, "it missed a heartbeat");
+        owned.beat(PERIOD);
+        assert!(!owned.heartbeat().open);
+        owned.mark_recorded();
+        assert!(owned.heartbeat().open);
+        owned.leave();
+        assert_eq!(owned.contest(&other), Owner::Gone);
+        assert!(sessions.owned_by_other(other).is_none());
+        assert!(!owned.heartbeat().open);
         assert!(sessions.current("n1", CALLER).is_some());
     }
 }

@@ -7,12 +7,12 @@ use tonic::Status;
 use waxseal_cluster::{
     State, VARIABLES_LEVEL,
     objects::{HeldValue, HeldValues, Node, RequireValueCheck, SetUnsavedValues, command::Op},
-    trust::admission::Hold,
+    trust::admission::Blocker,
 };
 use waxseal_wire::swarmkit::SessionRequest;
 
 use super::service::Dispatcher;
-use crate::authorize::hold_status;
+use crate::authorize::blocker_status;
 
 /// Maximum length of a name from a node in the log.
 const MAX_LOGGED_BYTES: usize = 256;
@@ -67,9 +67,9 @@ pub(super) async fn check(
         let is_recorded = unsaved.values == recorded.values
             && unsaved.is_partial == recorded.is_partial
             && !recorded.is_approved;
-        Some((unsaved, is_recorded, node.is_held()))
+        Some((unsaved, is_recorded, node.is_blocked()))
     });
-    let Some((unsaved, is_recorded, was_held)) = checked else {
+    let Some((unsaved, is_recorded, was_blocked)) = checked else {
         return Ok(());
     };
     let is_safe = unsaved.is_clear();
@@ -80,7 +80,7 @@ pub(super) async fn check(
             is_partial: unsaved.is_partial,
         });
         if let Err(error) = core.propose_as("dispatcher", op).await
-            && was_held
+            && was_blocked
         {
             return Err(Status::unavailable(error.to_string()));
         }
@@ -88,8 +88,8 @@ pub(super) async fn check(
     if is_safe {
         return Ok(());
     }
-    sessions.record_held(node_id);
-    Err(hold_status(Hold::UnsavedValues, node_id))
+    sessions.record_blocked(node_id);
+    Err(blocker_status(Blocker::UnsavedValues, node_id))
 }
 
 fn log_lost_values(node: &Node, held: &[HeldValue]) {

@@ -236,8 +236,8 @@ impl Replica {
                 AffectedManager::Other { name, node_id }
             };
             Some(match condition {
-                // The warning that another host holds this membership replaces this one.
-                Condition::Unverified if is_own && self.held_elsewhere().is_some() => return None,
+                // The warning that another host owns this membership replaces this one.
+                Condition::Unverified if is_own && self.owned_elsewhere().is_some() => return None,
                 // A manager that was left behind gets its instructions elsewhere.
                 Condition::Recreated(_) if self.is_left_behind() => return None,
                 Condition::Recreated(by) => ManagerProblem::RecreatedElsewhere { name: name(by)? },

@@ -78,7 +78,7 @@ impl Roles {
         for _ in 0..MAX_ROUNDS {
             // Lock the membership so that no node becomes a voter before its record is updated.
             let replica = self.replica.clone();
-            let still = replica.hold_membership().await;
+            let still = replica.lock_membership().await;
             let steps = self.plan().await;
             if steps.is_empty() {
                 return Ok(());

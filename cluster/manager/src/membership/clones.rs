@@ -21,7 +21,7 @@ use waxseal_raft_store::Member;
 use waxseal_wire::waxseal::ProbeRequest;
 
 use crate::{
-    ca::clones::{self, Sighting, held_elsewhere},
+    ca::clones::{self, Sighting, owned_elsewhere},
     context::Core,
     replica::Replica,
 };
@@ -61,7 +61,7 @@ impl Replica {
             self.check_moved(core, arrival, &known).await?;
         }
         self.hosts.retain(&ids);
-        self.hosts.hold(raft_id, Some(process));
+        self.hosts.set_owner(raft_id, Some(process));
         Ok(())
     }
 
@@ -74,10 +74,10 @@ impl Replica {
         let AddressReport {
             raft_id, process, ..
         } = *arrival;
-        let refuse = |holder: &str| Err(held_elsewhere(&known.node_id, Some(holder)));
+        let refuse = |owner: &str| Err(owned_elsewhere(&known.node_id, Some(owner)));
         // 1. Reuse a recent result, because the manager retries several times per second.
         if let Some(refused) = self.hosts.refused(raft_id, process) {
-            return refuse(&refused.holder);
+            return refuse(&refused.owner);
         }
         // 2. Find out which process is running at the member's address.
         let found = self.process_at(raft_id, known).await?;
@@ -92,7 +92,7 @@ impl Replica {
         }
         let refused = Refused {
             process,
-            holder: known.addr.clone(),
+            owner: known.addr.clone(),
             at: Instant::now(),
         };
         // 4. Record the suspected copy so that operators can see it on every manager.
@@ -109,9 +109,9 @@ impl Replica {
         refuse(&known.addr)
     }
 
-    /// Returns an explanation if another host holds this manager's identity and membership. In that
+    /// Returns an explanation if another host owns this manager's identity and membership. In that
     /// case, this manager may be a copy and can't vote or lead.
-    pub fn held_elsewhere(&self) -> Option<String> {
+    pub fn owned_elsewhere(&self) -> Option<String> {
         let has_leader = *self.leader.borrow() != Leader::None;
         self.hosts.refusal().filter(|_| !has_leader)
     }
@@ -144,7 +144,7 @@ impl Replica {
         }
     }
 
-    /// Allows a member to run for election unless another process is known to hold its membership.
+    /// Allows a member to run for election unless another process is known to own its membership.
     ///
     /// # Errors
     /// Returns `AlreadyExists` and starts a new check, so that the next attempt may succeed.
@@ -157,11 +157,11 @@ impl Replica {
         let Some((_, member)) = member else {
             return Ok(());
         };
-        let refused = held_elsewhere(&member.node_id, Some(&member.addr));
+        let refused = owned_elsewhere(&member.node_id, Some(&member.addr));
         let replica = self.clone();
         tokio::spawn(async move {
             if let Ok(found) = replica.process_at(raft_id, &member).await {
-                replica.hosts.hold(raft_id, found);
+                replica.hosts.set_owner(raft_id, found);
             }
         });
         Err(refused)

@@ -186,10 +186,10 @@ async fn a_copied_manager_gets_neither_membership_nor_votes_while_the_original_r
     group.start(3, Start::Resume).await.unwrap();
     let copy = group.sites.pop().unwrap();
     until("it is told why", || {
-        copy.manager().raft.held_elsewhere().is_some()
+        copy.manager().raft.owned_elsewhere().is_some()
     })
     .await;
-    let refused = copy.manager().raft.held_elsewhere().unwrap();
+    let refused = copy.manager().raft.owned_elsewhere().unwrap();
     let at = group.sites[first].addr();
     assert!(
         refused.contains(&at) && refused.contains("leave --force"),
@@ -206,7 +206,7 @@ async fn a_copied_manager_gets_neither_membership_nor_votes_while_the_original_r
     group.all_have(&["two".into()]).await;
     assert_eq!(*copy.manager().raft.leader().borrow(), Leader::None);
     assert_eq!(place(&group, other, copy.raft_id), at);
-    assert_eq!(group.sites[first].manager().raft.held_elsewhere(), None);
+    assert_eq!(group.sites[first].manager().raft.owned_elsewhere(), None);
     // 3. The original host stays down, so the copy becomes the member.
     group.kill(first);
     group.start(leader, Start::Resume).await.unwrap();
@@ -214,12 +214,12 @@ async fn a_copied_manager_gets_neither_membership_nor_votes_while_the_original_r
     until("the copy takes part", has_leader).await;
     let is_at_its_place = || place(&group, other, copy.raft_id) == copy.addr();
     until("its address is on record", is_at_its_place).await;
-    assert_eq!(copy.manager().raft.held_elsewhere(), None);
+    assert_eq!(copy.manager().raft.owned_elsewhere(), None);
     // 4. The original host comes back and is rejected.
     group.start(first, Start::Resume).await.unwrap();
     let first = &group.sites[first];
     until("the first is told why", || {
-        first.manager().raft.held_elsewhere().is_some()
+        first.manager().raft.owned_elsewhere().is_some()
     })
     .await;
     group.write("three").await;

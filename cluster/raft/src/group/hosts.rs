@@ -1,4 +1,4 @@
-//! Tracks which process holds each Raft membership, and which copies were rejected.
+//! Tracks which process owns each Raft membership, and which copies were rejected.
 
 use std::{
     collections::BTreeMap,
@@ -20,20 +20,20 @@ const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// as the cause persists.
 const REFUSAL_LIFETIME: Duration = Duration::from_secs(12);
 
-/// Tracks which host holds each Raft membership. All clones of this value share state.
+/// Tracks which host owns each Raft membership. All clones of this value share state.
 #[derive(Clone, Debug, Default)]
 pub struct Hosts(Arc<Mutex<Known>>);
 
 #[derive(Debug, Default)]
 struct Known {
-    members: BTreeMap<RaftId, Holder>,
-    /// The latest report that another host holds this manager's membership, and when it arrived.
+    members: BTreeMap<RaftId, Owner>,
+    /// The latest report that another host owns this manager's membership, and when it arrived.
     own: Option<(String, Instant)>,
 }
 
-/// The process that holds a membership.
+/// The process that owns a membership.
 #[derive(Debug, Default)]
-struct Holder {
+struct Owner {
     process: Option<u64>,
     refused: Option<Refused>,
 }
@@ -43,15 +43,15 @@ struct Holder {
 pub struct Refused {
     /// The rejected process.
     pub process: u64,
-    /// Address of the host that holds the membership.
-    pub holder: String,
+    /// Address of the host that owns the membership.
+    pub owner: String,
     /// Time of the rejection.
     pub at: Instant,
 }
 
 impl Hosts {
-    /// Records which process holds a membership, or that none does.
-    pub fn hold(&self, member: RaftId, process: Option<u64>) {
+    /// Records which process owns a membership, or that none does.
+    pub fn set_owner(&self, member: RaftId, process: Option<u64>) {
         let process = process.filter(|process| *process != 0);
         let mut known = self.0.lock();
         known.members.entry(member).or_default().process = process;
@@ -75,8 +75,8 @@ impl Hosts {
     /// a process number.
     pub fn may_campaign(&self, member: RaftId, process: u64) -> bool {
         let known = self.0.lock();
-        let holder = known.members.get(&member).and_then(|known| known.process);
-        process == 0 || holder.is_none_or(|holder| holder == process)
+        let owner = known.members.get(&member).and_then(|known| known.process);
+        process == 0 || owner.is_none_or(|owner| owner == process)
     }
 
     /// Forgets all other members.
@@ -84,7 +84,7 @@ impl Hosts {
         self.0.lock().members.retain(|id, _| members.contains(id));
     }
 
-    /// Records `status` if it reports that another host holds this manager's membership.
+    /// Records `status` if it reports that another host owns this manager's membership.
     pub fn record_refusal(&self, status: &Status) {
         if status.code() == Code::AlreadyExists {
             let text = peer_text(status.message());
@@ -95,7 +95,7 @@ impl Hosts {
         }
     }
 
-    /// Returns true if a member has reported since `then` that another host holds this manager's
+    /// Returns true if a member has reported since `then` that another host owns this manager's
     /// membership.
     pub fn was_refused_since(&self, then: Instant) -> bool {
         let known = self.0.lock();
@@ -119,15 +119,15 @@ mod tests {
     fn only_the_process_that_is_the_member_campaigns() {
         let hosts = Hosts::default();
         assert!(hosts.may_campaign(3, 7), "nobody else asked");
-        hosts.hold(3, Some(7));
+        hosts.set_owner(3, Some(7));
         assert!(hosts.may_campaign(3, 7) && !hosts.may_campaign(3, 8));
         assert!(hosts.may_campaign(3, 0) && hosts.may_campaign(4, 8));
         // No host responds as this member anymore.
-        hosts.hold(3, None);
+        hosts.set_owner(3, None);
         assert!(hosts.may_campaign(3, 8));
-        hosts.hold(3, Some(0));
+        hosts.set_owner(3, Some(0));
         assert!(hosts.may_campaign(3, 8));
-        hosts.hold(3, Some(7));
+        hosts.set_owner(3, Some(7));
         hosts.retain(&[4]);
         assert!(hosts.may_campaign(3, 8));
     }

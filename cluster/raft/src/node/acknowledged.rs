@@ -76,7 +76,7 @@ impl RaftNode {
             let received = voters.iter().copied().zip(join_all(asked).await);
             responses.extend(received.filter_map(|(voter, response)| Some((voter, response?))));
             if self.hosts.was_refused_since(begun) {
-                // Don't vote or run for election while another host holds this membership.
+                // Don't vote or run for election while another host owns this membership.
                 responses.clear();
                 time::sleep(REFUSED_RETRY_INTERVAL).await;
             }

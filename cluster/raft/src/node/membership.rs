@@ -46,7 +46,7 @@ type Change = ChangeMembers<RaftId, Member>;
 impl RaftNode {
     /// Locks the membership, so that no node can become a voter or be removed. Code that changes a
     /// node's role to worker must take this lock before reading the members.
-    pub async fn hold_membership(&self) -> OwnedMutexGuard<()> {
+    pub async fn lock_membership(&self) -> OwnedMutexGuard<()> {
         Arc::clone(&self.limits.membership).lock_owned().await
     }
 
@@ -73,13 +73,13 @@ impl RaftNode {
         // 2. Add it as a learner. A request that is retried after a lost response resumes here.
         let same = known.iter().find(|known| known.raft_id == raft_id);
         if same.is_none_or(|same| same.addr != member.addr) {
-            let _held = self.hold_membership().await;
+            let _guard = self.lock_membership().await;
             let change = Change::SetNodes(BTreeMap::from([(raft_id, member.clone())]));
             self.change(change).await?;
         }
         // 3. Wait for the learner to catch up.
         let caught_up = self.await_learner(raft_id).await;
-        let held = self.hold_membership().await;
+        let guard = self.lock_membership().await;
         if let Err(error) = caught_up {
             if same.is_none_or(|same| !same.voter) {
                 self.drop_learner(raft_id).await;
@@ -107,7 +107,7 @@ impl RaftNode {
             .filter(|voter| !former.contains(voter))
             .collect();
         self.set_voters(voters).await?;
-        drop(held);
+        drop(guard);
         Ok(())
     }
 
@@ -202,7 +202,7 @@ impl RaftNode {
     /// # Errors
     /// See [`MembershipError`].
     pub async fn remove_member(&self, raft_id: RaftId) -> Result<(), MembershipError> {
-        let _held = self.hold_membership().await;
+        let _guard = self.lock_membership().await;
         let members = self.members();
         let Some(member) = members.iter().find(|member| member.raft_id == raft_id) else {
             return Ok(());
@@ -228,7 +228,7 @@ impl RaftNode {
         raft_id: RaftId,
         member: Member,
     ) -> Result<(), MembershipError> {
-        let _held = self.hold_membership().await;
+        let _guard = self.lock_membership().await;
         let members = self.members();
         let known = members.iter().find(|known| known.raft_id == raft_id);
         let known = known.ok_or(MembershipError::Unknown { raft_id })?;
@@ -241,7 +241,7 @@ impl RaftNode {
 
     /// Completes a membership change that a previous leader or a canceled call left unfinished.
     pub async fn settle_membership(&self) {
-        let _held = self.hold_membership().await;
+        let _guard = self.lock_membership().await;
         let last = self.with_quorum(|quorum| {
             let configs = quorum.membership.get_joint_config();
             configs.last().filter(|_| configs.len() > 1).cloned()

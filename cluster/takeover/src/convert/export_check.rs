@@ -152,7 +152,7 @@ fn check_node(node: &Node, findings: &mut Findings) {
     let (label, id) = (nodes::label(node), &node.id);
     let is_manager = node.role() == NodeRole::Manager;
     let demote = format!("run `waxseal node demote {id}`");
-    if awaits_approval(node) || node.is_held() {
+    if awaits_approval(node) || node.is_blocked() {
         let problem = "the node was restored from a backup, and Docker would admit it without \
                        approval";
         let fix = format!("run `waxseal node approve {id}` or `waxseal node rm --force {id}`");

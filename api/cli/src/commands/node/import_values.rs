@@ -339,9 +339,9 @@ async fn release_nodes(
             ));
             has_waiting = true;
         } else if is_outdated || !plan.has_saved_all(&node) {
-            has_waiting |= node.is_held();
+            has_waiting |= node.is_blocked();
             returns.nodes.push(node);
-        } else if node.is_held() {
+        } else if node.is_blocked() {
             let request = ApproveRequest {
                 key: String::new(),
                 discard_unsaved: !node.is_saved(),

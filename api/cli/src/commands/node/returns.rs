@@ -122,7 +122,7 @@ pub(super) async fn list(client: &Client, args: ListArgs) -> Result<(), Failure>
                 "restored from a backup; run `waxseal node approve` to let it rejoin".to_owned(),
             ]);
         }
-        if node.is_held() {
+        if node.is_blocked() {
             let text = if node.is_saved() {
                 "its values are saved; run `waxseal node approve` to let it rejoin"
             } else {
@@ -197,13 +197,13 @@ async fn preview_approval(client: &Client, args: &ApproveArgs) -> Result<(), Fai
     if let Some(name) = &args.node {
         let found = client.node(name).await?;
         returns.nodes.retain(|it| {
-            let is_waiting = it.waiting.is_some() || it.restored || it.is_held();
+            let is_waiting = it.waiting.is_some() || it.restored || it.is_blocked();
             is_waiting && found.id == it.node_id
         });
     } else {
-        returns
-            .nodes
-            .retain(|it| (it.restored || it.is_held() && it.is_saved()) && !has_unverified_key(it));
+        returns.nodes.retain(|it| {
+            (it.restored || it.is_blocked() && it.is_saved()) && !has_unverified_key(it)
+        });
     }
     unsaved::warn_unreported(&returns);
     let mut actions = Vec::new();

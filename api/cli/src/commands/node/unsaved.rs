@@ -129,7 +129,7 @@ pub(crate) async fn wait(
         let mut returns = client.returns().await?;
         returns
             .nodes
-            .retain(|it| is_selected(&it.node_id) && it.is_held());
+            .retain(|it| is_selected(&it.node_id) && it.is_blocked());
         // Each connection attempt rechecks the node's values, so keep waiting in case their tasks
         // are gone.
         let is_over = if returns.nodes.is_empty() {
@@ -215,7 +215,7 @@ pub(super) fn explain(returns: &Returns) -> Result<(), Failure> {
     if !hosts.is_empty() {
         output::line(transfer_steps(&hosts))?;
     }
-    for node in returns.nodes.iter().filter(|it| it.is_held()) {
+    for node in returns.nodes.iter().filter(|it| it.is_blocked()) {
         let (host, id) = (shown(&node.hostname), shell_word(&node.node_id));
         let discard = format!("\n\n    waxseal node approve --discard-unsaved {id}");
         output::line(if node.has_unlisted_values {

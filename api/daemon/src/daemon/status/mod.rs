@@ -45,7 +45,7 @@ const SLOW_DISK: &str = "this manager's disk is so slow that it delays changes, 
 
 /// Conditions that `waxseal status` reports with both a warning and a suggested fix.
 struct Problems {
-    held_elsewhere: Option<String>,
+    owned_elsewhere: Option<String>,
     clock_trouble: Option<String>,
     refusal: Option<String>,
     /// True if a cluster's files appeared after the daemon had started.
@@ -82,9 +82,9 @@ impl Daemon {
         let unlock_methods = self.unlock_methods(view.state);
         let engine = self.context.gate.as_deref().map(host_engine);
         let problems = Problems {
-            held_elsewhere: manager
+            owned_elsewhere: manager
                 .as_ref()
-                .and_then(|manager| manager.raft.held_elsewhere()),
+                .and_then(|manager| manager.raft.owned_elsewhere()),
             clock_trouble: manager.as_ref().and_then(|manager| manager.clock_warning()),
             refusal: refusal(manager.as_deref(), agent.as_ref()),
             is_joining_voter: manager.is_none() && self.is_joining_voter(&view),
@@ -148,11 +148,11 @@ impl Daemon {
             LocalNodeState::Pending if view.remotes.is_empty() => Situation::Loading,
             LocalNodeState::Inactive if problems.came_late => Situation::StateAppearedLate,
             LocalNodeState::Inactive if problems.is_in_docker_swarm => Situation::InDockerSwarm,
-            _ if problems.held_elsewhere.is_some() => Situation::IdentityInUse,
+            _ if problems.owned_elsewhere.is_some() => Situation::IdentityInUse,
             _ if view.is_left_in_takeover() => Situation::Takeover,
             _ if view.is_left_behind() => Situation::LeftBehind,
             _ if problems.refusal.is_some() => Situation::Rejected,
-            LocalNodeState::Active if view.is_held_worker() => Situation::HeldWorker,
+            LocalNodeState::Active if view.is_blocked_worker() => Situation::BlockedWorker,
             _ if manager.iter().any(|it| it.raft.missed_its_demotion()) => {
                 Situation::MissedDemotion
             }
@@ -251,7 +251,7 @@ impl Daemon {
         if let Some(manager) = manager {
             warnings.extend(coded(
                 WarningCode::ManagerIdentityInUse,
-                &problems.held_elsewhere,
+                &problems.owned_elsewhere,
             ));
             warnings.extend(coded(WarningCode::ClockSkew, &problems.clock_trouble));
             warnings.extend(clone_warnings(manager, &timestamp(self.now())));

@@ -49,9 +49,15 @@ impl View {
     }
 
     /// Returns true if this is a worker that an operator must allow to rejoin.
-    pub(crate) fn is_held_worker(&self) -> bool {
+    pub(crate) fn is_blocked_worker(&self) -> bool {
         let session = self.agent.as_ref().map(|it| it.borrow().session.clone());
-        matches!(session, Some(SessionStatus::Failing { is_held: true, .. })) && !self.is_manager()
+        matches!(
+            session,
+            Some(SessionStatus::Failing {
+                is_blocked: true,
+                ..
+            })
+        ) && !self.is_manager()
     }
 
     /// Returns true if this node has the manager role, even if the manager is not running.

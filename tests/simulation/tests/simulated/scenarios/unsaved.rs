@@ -46,7 +46,7 @@ fn values(host: &Node) -> Vec<Vec<u8>> {
 }
 
 /// Checks that the node waits with its task, and that the managers explain why.
-fn is_held(manager: &Node, host: &Node, step: &str) -> Result<()> {
+fn is_blocked(manager: &Node, host: &Node, step: &str) -> Result<()> {
     let tasks = host.tasks.running();
     sleep(LONG);
     ensure!(host.tasks.running() == tasks && values(host).contains(&b"new".to_vec()));
@@ -86,15 +86,15 @@ fn rejoins_with(manager: &Node, host: &Node, value: &str) -> Result<()> {
 }
 
 fn waits_for_the_right_value(manager: &Node, host: &Node) -> Result<()> {
-    is_held(manager, host, "- secret pw, ")?;
+    is_blocked(manager, host, "- secret pw, ")?;
     write(manager, "secret update -d --keep-newer pw", "wrong")?;
     for flag in ["--dry-run", "--detach"] {
         manager.cli.fails(&["node", "approve", flag, &host.name])?;
     }
-    is_held(manager, host, "- secret pw, ")?;
+    is_blocked(manager, host, "- secret pw, ")?;
     write(manager, "secret update -d --keep-newer pw", "new")?;
     // The node doesn't learn that its digest matches.
-    is_held(manager, host, "its values are saved")?;
+    is_blocked(manager, host, "its values are saved")?;
     manager.cli.ok(&["node", "approve", &host.name])?;
     rejoins_with(manager, host, "new")
 }
@@ -147,7 +147,7 @@ fn a_restore_waits_for_a_rotated_value() -> Result<()> {
 fn a_value_is_still_verified_after_both_daemons_restart() -> Result<()> {
     simulate(|| {
         let (mut manager, mut worker) = restore(rotate)?;
-        is_held(&manager, &worker, "lose its unsaved values")?;
+        is_blocked(&manager, &worker, "lose its unsaved values")?;
         for node in [&mut worker, &mut manager] {
             node.kill();
             node.up()?;
@@ -161,7 +161,7 @@ fn a_value_is_still_verified_after_both_daemons_restart() -> Result<()> {
 fn a_value_that_an_earlier_version_has_is_named() -> Result<()> {
     simulate(|| {
         let (manager, worker) = restore(rotate)?;
-        is_held(&manager, &worker, "- secret pw, ")?;
+        is_blocked(&manager, &worker, "- secret pw, ")?;
         write(&manager, "secret update -d --keep-newer pw", "new")?;
         write(&manager, "secret update -d --keep-newer pw", "other")?;
         let steps = manager.cli.run(&["node", "approve", "worker"])?.err();
@@ -186,7 +186,7 @@ fn a_node_with_too_many_values_to_list_waits_for_an_explicit_discard() -> Result
             }
             old.cli.ok_line(&format!("{update} db")).map(drop)
         })?;
-        is_held(&manager, &worker, "list is incomplete")?;
+        is_blocked(&manager, &worker, "list is incomplete")?;
         let steps = manager.cli.ok_line("node returns")?;
         let saves = steps.lines().filter_map(|it| it.strip_prefix("- secret "));
         let names: Vec<_> = saves.filter_map(|it| it.split(',').next()).collect();
@@ -195,7 +195,7 @@ fn a_node_with_too_many_values_to_list_waits_for_an_explicit_discard() -> Result
             write(&manager, &format!("secret create {name}"), "new")?;
         }
         manager.cli.fails(&["node", "approve", "worker"])?;
-        is_held(&manager, &worker, "list is incomplete")?;
+        is_blocked(&manager, &worker, "list is incomplete")?;
         manager
             .cli
             .ok_line("node approve --discard-unsaved worker")?;
@@ -208,7 +208,7 @@ fn a_node_with_too_many_values_to_list_waits_for_an_explicit_discard() -> Result
 fn an_update_without_the_flag_reaches_other_tasks_while_a_node_is_held() -> Result<()> {
     simulate(|| {
         let (manager, worker, other) = restore_with_two_lost_versions()?;
-        is_held(&manager, &worker, "import-values worker.values")?;
+        is_blocked(&manager, &worker, "import-values worker.values")?;
         write(&manager, "secret update pw", "emergency")?;
         sleep(SOON);
         ensure!(values(&other) == [b"emergency"] && values(&worker) == [b"new"]);
@@ -230,7 +230,7 @@ fn every_waiting_node_is_told_to_export_its_values() -> Result<()> {
             .ok_line("service create --name db --mode global --secret pw -- db")?;
         old.power_off();
         let manager = restore_for(&backup, &[&worker, &other])?;
-        is_held(
+        is_blocked(
             &manager,
             &worker,
             "import-values other.values worker.values",
@@ -243,9 +243,9 @@ fn every_waiting_node_is_told_to_export_its_values() -> Result<()> {
 fn a_value_is_discarded_only_on_request() -> Result<()> {
     simulate(|| {
         let (manager, worker) = restore(rotate)?;
-        is_held(&manager, &worker, "--discard-unsaved")?;
+        is_blocked(&manager, &worker, "--discard-unsaved")?;
         manager.cli.fails(&["node", "approve", "worker"])?;
-        is_held(&manager, &worker, "--discard-unsaved")?;
+        is_blocked(&manager, &worker, "--discard-unsaved")?;
         manager
             .cli
             .ok_line("node approve --discard-unsaved worker")?;
@@ -255,7 +255,7 @@ fn a_value_is_discarded_only_on_request() -> Result<()> {
 
 #[test]
 #[ignore = "slow; run tests/run"]
-fn a_held_node_is_down_only_while_it_is_silent_and_keeps_its_values() -> Result<()> {
+fn a_blocked_node_is_down_only_while_it_is_silent_and_keeps_its_values() -> Result<()> {
     simulate(|| {
         let (manager, worker) = restore(rotate)?;
         sleep(LONG * 2);
@@ -326,7 +326,7 @@ fn a_match_with_another_nodes_value_needs_an_approval() -> Result<()> {
         old.cli.ok_line(&format!("{create} -- web"))?;
         old.power_off();
         let manager = restore_for(&backup, &[&worker])?;
-        is_held(&manager, &worker, "its values are saved")?;
+        is_blocked(&manager, &worker, "its values are saved")?;
         manager.cli.ok_line("node approve --detach worker")?;
         sleep(SOON);
         ensure!(manager.engine.get("/nodes/worker")?["Status"]["State"] == "ready");
@@ -357,9 +357,9 @@ fn a_restore_waits_for_new_secrets_and_configs() -> Result<()> {
                 .ok_line("service update --secret-add token --config-add token db")
                 .map(drop)
         })?;
-        is_held(&manager, &worker, "- secret token, ")?;
+        is_blocked(&manager, &worker, "- secret token, ")?;
         write(&manager, "secret create token", "new")?;
-        is_held(&manager, &worker, "- config token, ")?;
+        is_blocked(&manager, &worker, "- config token, ")?;
         write(&manager, "config create token", "settings")?;
         manager.cli.ok_line("node approve --restored")?;
         rejoins_with(&manager, &worker, "old")
@@ -423,7 +423,7 @@ fn a_manager_that_starts_from_a_copy_keeps_its_own_task() -> Result<()> {
         deploy(&group.nodes[0], &group.nodes[0])?;
         revert(&mut group)?;
         let node = &mut group.nodes[0];
-        is_held(node, node, "can't verify")?;
+        is_blocked(node, node, "can't verify")?;
         // This version reuses the lost version's number, and predates the second recovery.
         write(node, "secret update pw", "wrong")?;
         node.stop()?;
@@ -431,7 +431,7 @@ fn a_manager_that_starts_from_a_copy_keeps_its_own_task() -> Result<()> {
         fs::rename(node.data_root(), &moved)?;
         copy_dir(&moved, &node.data_root())?;
         node.up()?;
-        is_held(node, node, "can't verify")?;
+        is_blocked(node, node, "can't verify")?;
         write(node, "secret update pw", "new")?;
         node.cli.ok_line("node approve --discard-unsaved m0")?;
         rejoins_with(node, node, "new")
