@@ -94,13 +94,13 @@ impl ListFormat {
     /// returns it so that the caller can print a table.
     pub(crate) fn print_or_decode<T: DeserializeOwned>(
         self,
-        answer: Value,
+        response: Value,
         ids: fn(&T) -> Vec<String>,
     ) -> Result<Option<T>, Failure> {
         if self.format == Format::Json && !self.quiet {
-            return json(&answer).map(|()| None);
+            return json(&response).map(|()| None);
         }
-        let list = decode_response(answer)?;
+        let list = decode_response(response)?;
         if !self.quiet {
             return Ok(Some(list));
         }

@@ -146,7 +146,7 @@ fn a_daemon_serves_while_its_log_cannot_be_written() {
         .unwrap();
     for log in [Stdio::from(full), Stdio::from(closed)] {
         let mut daemon = waxseal(&args).stderr(log).spawn().unwrap();
-        let answers = || {
+        let responds = || {
             waxseal(&["-H", &host, "status"])
                 .output()
                 .unwrap()
@@ -155,7 +155,7 @@ fn a_daemon_serves_while_its_log_cannot_be_written() {
         };
         let served = (0..300).any(|_| {
             std::thread::sleep(std::time::Duration::from_millis(50));
-            answers()
+            responds()
         });
         let pid = rustix::process::Pid::from_child(&daemon);
         rustix::process::kill_process(pid, rustix::process::Signal::TERM).unwrap();

@@ -86,8 +86,8 @@ impl Client {
 
     /// Sends a GET request and decodes the response.
     pub async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, Error> {
-        let answer = self.call(Method::GET, path, None, None).await?;
-        parse(path, &answer)
+        let response = self.call(Method::GET, path, None, None).await?;
+        parse(path, &response)
     }
 
     /// Gets an object by name or ID.
@@ -101,8 +101,8 @@ impl Client {
         path: &str,
         credentials: Option<HeaderValue>,
     ) -> Result<T, Error> {
-        let answer = self.call(Method::GET, path, None, credentials).await?;
-        parse(path, &answer)
+        let response = self.call(Method::GET, path, None, credentials).await?;
+        parse(path, &response)
     }
 
     /// Sends a POST request and decodes the response.
@@ -122,8 +122,8 @@ impl Client {
         credentials: Option<HeaderValue>,
     ) -> Result<T, Error> {
         let body = Some(json(body)?);
-        let answer = self.call(Method::POST, path, body, credentials).await?;
-        parse(path, &answer)
+        let response = self.call(Method::POST, path, body, credentials).await?;
+        parse(path, &response)
     }
 
     /// Sends a POST request and discards the response body.
@@ -194,11 +194,11 @@ impl Client {
         let request = Request::post(path);
         let response = self.send_request(request, path, body).await?;
         let (head, body) = response.into_parts();
-        let answer = self.collect_body(body).await?;
+        let reply = self.collect_body(body).await?;
         if head.status.is_success() {
-            parse(path, &answer)
+            parse(path, &reply)
         } else {
-            Err(self.rejection(path, &head, &answer))
+            Err(self.rejection(path, &head, &reply))
         }
     }
 
@@ -210,20 +210,20 @@ impl Client {
         credentials: Option<HeaderValue>,
     ) -> Result<Bytes, Error> {
         let is_read = method.is_safe();
-        let answered = timeout(RESPONSE_TIMEOUT, async {
+        let responded = timeout(RESPONSE_TIMEOUT, async {
             let response = self.send(method, path, body, credentials).await?;
             let (head, body) = response.into_parts();
             Ok((head, self.collect_body(body).await?))
         });
-        let error = match answered.await {
-            Ok(Ok((head, answer))) if head.status.is_success() => {
+        let error = match responded.await {
+            Ok(Ok((head, reply))) if head.status.is_success() => {
                 self.has_changed.fetch_or(!is_read, Ordering::Relaxed);
-                return Ok(answer);
+                return Ok(reply);
             }
-            Ok(Ok((head, answer))) if head.status.is_client_error() => {
-                return Err(self.rejection(path, &head, &answer));
+            Ok(Ok((head, reply))) if head.status.is_client_error() => {
+                return Err(self.rejection(path, &head, &reply));
             }
-            Ok(Ok((head, answer))) => self.rejection(path, &head, &answer),
+            Ok(Ok((head, reply))) => self.rejection(path, &head, &reply),
             Ok(Err(error)) => error,
             Err(_) => Error::Timeout(self.socket.clone(), RESPONSE_TIMEOUT),
         };
@@ -235,9 +235,9 @@ impl Client {
         Err(error)
     }
 
-    fn rejection(&self, path: &str, head: &Parts, answer: &[u8]) -> Error {
-        if !is_from_plain_engine(path, head.status, answer) {
-            return decode_error_response(head, answer);
+    fn rejection(&self, path: &str, head: &Parts, response: &[u8]) -> Error {
+        if !is_from_plain_engine(path, head.status, response) {
+            return decode_error_response(head, response);
         }
         Error::PlainEngine(self.socket.clone())
     }
@@ -323,8 +323,8 @@ fn json<B: Serialize + ?Sized>(body: &B) -> Result<Bytes, Error> {
     Ok(body.into())
 }
 
-fn parse<T: DeserializeOwned>(path: &str, answer: &[u8]) -> Result<T, Error> {
-    serde_json::from_slice(answer).map_err(|error| {
+fn parse<T: DeserializeOwned>(path: &str, response: &[u8]) -> Result<T, Error> {
+    serde_json::from_slice(response).map_err(|error| {
         let path = path.split('?').next().unwrap_or(path);
         Error::InvalidResponse(path.to_owned(), error)
     })
@@ -332,16 +332,16 @@ fn parse<T: DeserializeOwned>(path: &str, answer: &[u8]) -> Result<T, Error> {
 
 /// Returns true if the server doesn't know a Waxseal route and reports that in Docker's error
 /// format. A Waxseal daemon that lacks the route responds with a problem document instead.
-fn is_from_plain_engine(path: &str, status: StatusCode, answer: &[u8]) -> bool {
-    let body: ErrorBody = serde_json::from_slice(answer).unwrap_or_default();
+fn is_from_plain_engine(path: &str, status: StatusCode, response: &[u8]) -> bool {
+    let body: ErrorBody = serde_json::from_slice(response).unwrap_or_default();
     path.starts_with("/waxseal/")
         && status == StatusCode::NOT_FOUND
         && body.message == "page not found"
         && body.problem.detail.is_empty()
 }
 
-fn decode_error_response(head: &Parts, answer: &[u8]) -> Error {
-    let body: ErrorBody = serde_json::from_slice(answer).unwrap_or_default();
+fn decode_error_response(head: &Parts, response: &[u8]) -> Error {
+    let body: ErrorBody = serde_json::from_slice(response).unwrap_or_default();
     let message = if body.message.is_empty() {
         body.problem.detail
     } else {

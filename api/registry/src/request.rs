@@ -137,11 +137,11 @@ fn retry_after(headers: &HeaderMap) -> Option<Duration> {
 }
 
 /// Reads a response body, failing if it exceeds `limit` bytes.
-pub(crate) async fn body(mut answer: Response, limit: usize) -> Result<Vec<u8>, RegistryError> {
-    let url = error_text::without_secrets(answer.url());
+pub(crate) async fn body(mut response: Response, limit: usize) -> Result<Vec<u8>, RegistryError> {
+    let url = error_text::without_secrets(response.url());
     let mut content = Vec::new();
     loop {
-        let chunk = answer.chunk().await;
+        let chunk = response.chunk().await;
         match chunk.map_err(|error| error_text::unreachable("Get", &url, None, &error))? {
             None => return Ok(content),
             Some(chunk) if content.len() + chunk.len() > limit => {

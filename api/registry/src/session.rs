@@ -77,10 +77,10 @@ impl<'c> Session<'c> {
             authorization: Authorization::None,
             identity_token: Zeroizing::new(credentials.identitytoken.clone()),
         };
-        let answer = session.call(&session.url("/v2/"), "").await?;
-        if answer.status() == StatusCode::UNAUTHORIZED {
-            session.challenge = Challenge::from_headers(answer.headers());
-            session.challenger = answer.url().clone();
+        let response = session.call(&session.url("/v2/"), "").await?;
+        if response.status() == StatusCode::UNAUTHORIZED {
+            session.challenge = Challenge::from_headers(response.headers());
+            session.challenger = response.url().clone();
         }
         Ok(session)
     }
@@ -122,8 +122,8 @@ impl<'c> Session<'c> {
 
     pub(crate) async fn check(&self) -> Result<(), RegistryError> {
         let url = self.url("/v2/");
-        let answer = self.call(&url, "").await?;
-        let status = answer.status();
+        let response = self.call(&url, "").await?;
+        let status = response.status();
         let failed = format!("login attempt to {url} failed with status: {status}");
         match status {
             StatusCode::OK => Ok(()),
@@ -140,15 +140,15 @@ impl<'c> Session<'c> {
         limit: usize,
     ) -> Result<(String, Vec<u8>), RegistryError> {
         let url = self.url(path);
-        let answer = self.call(&url, accept).await?;
-        if !answer.status().is_success() {
-            return Err(refused(answer).await);
+        let response = self.call(&url, accept).await?;
+        if !response.status().is_success() {
+            return Err(refused(response).await);
         }
-        let media_type = answer.headers().get(CONTENT_TYPE);
+        let media_type = response.headers().get(CONTENT_TYPE);
         let media_type = media_type.and_then(|value| value.to_str().ok());
         let media_type = media_type.unwrap_or_default().split(';').next();
         let media_type = media_type.unwrap_or_default().trim().to_owned();
-        let content = body(answer, limit).await?;
+        let content = body(response, limit).await?;
         Ok((media_type, content))
     }
 
@@ -224,11 +224,11 @@ impl<'c> Session<'c> {
             secret,
             trusted: &url,
         };
-        let answer = request.send(&self.endpoint).await?;
-        if !answer.status().is_success() {
-            return Err(refused(answer).await);
+        let response = request.send(&self.endpoint).await?;
+        if !response.status().is_success() {
+            return Err(refused(response).await);
         }
-        let content = Zeroizing::new(body(answer, MAX_TOKEN_BYTES).await?);
+        let content = Zeroizing::new(body(response, MAX_TOKEN_BYTES).await?);
         let mut token = Token::parse(&content).ok_or_else(|| wrong("did not send a token"))?;
         if !token.refresh_token.is_empty() {
             self.identity_token = Zeroizing::new(std::mem::take(&mut token.refresh_token));

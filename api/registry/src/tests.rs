@@ -13,12 +13,12 @@ use super::{LocalRegistries::Any, *};
 /// The requests that a server received.
 type Requests = Arc<Mutex<String>>;
 
-async fn registry(answers: Vec<(&'static str, String)>) -> String {
-    recording(answers).await.0
+async fn registry(responses: Vec<(&'static str, String)>) -> String {
+    recording(responses).await.0
 }
 
 /// Starts a server that sends the first response whose prefix matches the request path.
-async fn recording(answers: Vec<(&'static str, String)>) -> (String, Requests) {
+async fn recording(responses: Vec<(&'static str, String)>) -> (String, Requests) {
     let requests = Requests::default();
     let seen = Arc::clone(&requests);
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -32,18 +32,20 @@ async fn recording(answers: Vec<(&'static str, String)>) -> (String, Requests) {
             let request = String::from_utf8_lossy(&request[..read]);
             let path = request.split(' ').nth(1).unwrap_or_default();
             // The client tries TLS first, and its handshake doesn't match any path.
-            let found = answers.iter().find(|(prefix, _)| path.starts_with(prefix));
-            if let Some((_, answer)) = found {
+            let found = responses
+                .iter()
+                .find(|(prefix, _)| path.starts_with(prefix));
+            if let Some((_, response)) = found {
                 seen.lock().push_str(&request);
-                let answer = answer.replace("HOST", &own);
-                let _ = connection.write_all(answer.as_bytes()).await;
+                let response = response.replace("HOST", &own);
+                let _ = connection.write_all(response.as_bytes()).await;
             }
         }
     });
     (address, requests)
 }
 
-fn answer(status: &str, headers: &str, body: &str) -> String {
+fn respond(status: &str, headers: &str, body: &str) -> String {
     let length = body.len();
     format!(
         "HTTP/1.1 {status}\r\nConnection: close\r\nContent-Length: {length}\r\n{headers}\r\n{body}"
@@ -60,7 +62,7 @@ async fn a_login_at_what_is_no_registry_names_the_status() {
             r#"{"errors":[{"code":"UNKNOWN"}]}"#,
         ),
     ] {
-        let address = registry(vec![("/v2/", answer(status, "", body))]).await;
+        let address = registry(vec![("/v2/", respond(status, "", body))]).await;
         let credentials = format!(r#"{{"username":"u","serveraddress":"{address}"}}"#);
         let credentials = read_json(credentials.as_bytes()).unwrap();
         let refused = Registries::default().log_in(&credentials).await;
@@ -80,10 +82,10 @@ async fn a_null_in_an_answer_is_what_is_left_out() {
     let kind = "Content-Type: application/vnd.oci.image.index.v1+json\r\n";
     let plain = r#"{"config":{"digest":null},"manifests":null}"#;
     let address = registry(vec![
-        ("/v2/a/manifests/index", answer("200 OK", kind, index)),
-        ("/v2/a/manifests/plain", answer("200 OK", kind, plain)),
-        ("/v2/", answer("401 Unauthorized", challenge, "")),
-        ("/token", answer("200 OK", "", token)),
+        ("/v2/a/manifests/index", respond("200 OK", kind, index)),
+        ("/v2/a/manifests/plain", respond("200 OK", kind, plain)),
+        ("/v2/", respond("401 Unauthorized", challenge, "")),
+        ("/token", respond("200 OK", "", token)),
     ])
     .await;
     let anonymous = RegistryCredentials::default();
@@ -107,19 +109,19 @@ const REGISTRY_TOKEN: &str = r#"{"registrytoken":"marker"}"#;
 
 fn index() -> String {
     let kind = "Content-Type: application/vnd.oci.image.index.v1+json\r\n";
-    answer("200 OK", kind, "{}")
+    respond("200 OK", kind, "{}")
 }
 
 fn token() -> String {
-    answer("200 OK", "", r#"{"token":"marker"}"#)
+    respond("200 OK", "", r#"{"token":"marker"}"#)
 }
 
 fn challenge(header: &str) -> String {
-    answer("401 Unauthorized", header, "")
+    respond("401 Unauthorized", header, "")
 }
 
 fn redirect(location: &str) -> String {
-    answer("307 Moved", &format!("Location: {location}\r\n"), "")
+    respond("307 Moved", &format!("Location: {location}\r\n"), "")
 }
 
 async fn describe(address: &str, credentials: &str) -> Result<ImageDescription, RegistryError> {
@@ -180,7 +182,7 @@ async fn a_challenge_from_another_origin_gets_an_anonymous_token() {
     let (other, seen) = recording(vec![
         ("/v2/a/", index()),
         ("/v2/", challenge(BEARER)),
-        ("/token", answer("200 OK", "", r#"{"token":"public"}"#)),
+        ("/token", respond("200 OK", "", r#"{"token":"public"}"#)),
     ])
     .await;
     let address = registry(vec![
@@ -212,16 +214,16 @@ async fn a_redirect_loop_ends() {
 #[tokio::test]
 async fn any_failure_of_a_mirror_leads_to_the_next_one() {
     let mut registries = Registries::default();
-    for answers in [
+    for responses in [
         vec![],
-        vec![("/v2/", answer("404 Not Found", "", ""))],
-        vec![("/v2/", answer("500 Error", "", ""))],
+        vec![("/v2/", respond("404 Not Found", "", ""))],
+        vec![("/v2/", respond("500 Error", "", ""))],
         vec![("/v2/", challenge(BASIC))],
         vec![("/v2/", challenge(BEARER)), ("/token", challenge(""))],
-        vec![("/v2/", answer("200 OK", "", "not a manifest"))],
+        vec![("/v2/", respond("200 OK", "", "not a manifest"))],
         vec![("/v2/", index())],
     ] {
-        let mirror = format!("http://{}", registry(answers).await);
+        let mirror = format!("http://{}", registry(responses).await);
         registries.mirrors.push(mirror);
     }
     let anonymous = RegistryCredentials::default();
@@ -273,11 +275,11 @@ async fn a_confined_lookup_reaches_only_granted_local_addresses() {
 /// Serves an index with an image for each of these platforms and configurations.
 fn image(variants: &[(&str, &str)]) -> Vec<(&'static str, String)> {
     let kind = "Content-Type: application/vnd.oci.image.manifest.v1+json\r\n";
-    let mut answers = Vec::new();
+    let mut responses = Vec::new();
     let mut add = |place: &str, content: &str| {
         let digest = manifest::digest_like("", content.as_bytes());
         let path: &str = format!("/v2/a/{place}/{digest}").leak();
-        answers.push((path, answer("200 OK", kind, content)));
+        responses.push((path, respond("200 OK", kind, content)));
         digest
     };
     let entries = variants.iter().map(|(architecture, config)| {
@@ -291,19 +293,19 @@ fn image(variants: &[(&str, &str)]) -> Vec<(&'static str, String)> {
         )
     });
     let index = format!(r#"{{"manifests":[{}]}}"#, Vec::from_iter(entries).join(","));
-    answers.push(("/v2/a/manifests/1", answer("200 OK", kind, &index)));
-    answers.push(("/v2/", answer("200 OK", "", "")));
-    answers
+    responses.push(("/v2/a/manifests/1", respond("200 OK", kind, &index)));
+    responses.push(("/v2/", respond("200 OK", "", "")));
+    responses
 }
 
 /// Returns how many seconds each of the image's checks takes to fail.
 async fn check_times(
-    answers: Vec<(&'static str, String)>,
+    responses: Vec<(&'static str, String)>,
     architecture: &str,
 ) -> Result<Vec<i64>, String> {
     let image = ServiceImage {
         confining_stack: None,
-        image: format!("{}/a:1", registry(answers).await),
+        image: format!("{}/a:1", registry(responses).await),
         os: "linux".into(),
         architecture: architecture.into(),
         local: Any,
@@ -324,16 +326,16 @@ const FAST: &str = r#"{"config":{"Healthcheck":{"Test":["CMD","x"],"Interval":20
 #[tokio::test]
 async fn an_unreadable_image_isnt_mistaken_for_one_without_a_health_check() {
     let mut tampered = image(&[("amd64", SLOW)]);
-    tampered[0].1 = answer("200 OK", "", "{}");
+    tampered[0].1 = respond("200 OK", "", "{}");
     let mut missing = image(&[("amd64", SLOW)]);
-    missing[0].1 = answer(
+    missing[0].1 = respond(
         "404 Not Found",
         "",
         r#"{"errors":[{"message":"blob unknown"}]}"#,
     );
     let mut escaping = image(&[("amd64", SLOW)]);
     escaping[2].1 = escaping[2].1.replace("sha256:", "../../x");
-    for (answers, expected) in [
+    for (responses, expected) in [
         (tampered, "doesn't match its digest"),
         (missing, "blob unknown"),
         (escaping, "invalid index"),
@@ -344,7 +346,7 @@ async fn an_unreadable_image_isnt_mistaken_for_one_without_a_health_check() {
         ),
         (image(&[("amd64", SLOW); 12]), "too many variants"),
     ] {
-        let error = check_times(answers, "amd64").await.unwrap_err();
+        let error = check_times(responses, "amd64").await.unwrap_err();
         assert!(error.contains(expected), "{error}");
     }
 }
@@ -385,15 +387,15 @@ async fn another_architecture_is_read_only_if_the_image_lacks_the_nodes_own() {
 
 #[tokio::test]
 async fn an_index_entry_of_an_unknown_type_is_ignored() {
-    let mut answers = image(&[("386", FAST)]);
-    let (_, index) = answers[2].1.split_once("\r\n\r\n").unwrap();
+    let mut responses = image(&[("386", FAST)]);
+    let (_, index) = responses[2].1.split_once("\r\n\r\n").unwrap();
     let entries = r#"[{"mediaType":"application/xml"},{"mediaType":"application/vnd.example",
         "digest":"new:1","platform":{"os":"linux","architecture":"amd64"}},
         {"mediaType":"application/vnd.oci.image.manifest.v1+json","#;
     let kind = "Content-Type: application/vnd.oci.image.index.v1+json\r\n";
-    answers[2].1 = answer("200 OK", kind, &index.replace("[{", entries));
-    assert_eq!(check_times(answers.clone(), "x86_64").await, Ok(vec![9]));
-    let (image, anonymous) = (registry(answers).await + "/a:1", Default::default());
+    responses[2].1 = respond("200 OK", kind, &index.replace("[{", entries));
+    assert_eq!(check_times(responses.clone(), "x86_64").await, Ok(vec![9]));
+    let (image, anonymous) = (registry(responses).await + "/a:1", Default::default());
     let found = Registries::default()
         .describe(&image, &anonymous, &Any)
         .await;
@@ -403,7 +405,7 @@ async fn an_index_entry_of_an_unknown_type_is_ignored() {
 #[tokio::test]
 async fn retry_after_is_a_number_of_seconds_or_a_date() {
     let delay = async |status: &str, headers: String| {
-        let address = registry(vec![("/v2/", answer(status, &headers, ""))]).await;
+        let address = registry(vec![("/v2/", respond(status, &headers, ""))]).await;
         match describe(&address, "{}").await.unwrap_err() {
             RegistryError::RetryAfter(_, delay) => Some(delay),
             _ => None,
@@ -431,24 +433,24 @@ async fn retry_after_is_a_number_of_seconds_or_a_date() {
 
 #[tokio::test]
 async fn an_index_can_list_another_index() {
-    let mut answers = image(&[("amd64", FAST)]);
-    let inner = answers[2].1.clone();
+    let mut responses = image(&[("amd64", FAST)]);
+    let inner = responses[2].1.clone();
     let (head, body) = inner.split_once("\r\n\r\n").unwrap();
     let digest = manifest::digest_like("", body.as_bytes());
     let kind = head.lines().last().unwrap().to_owned() + "\r\n";
-    answers[2].1 = answer(
+    responses[2].1 = respond(
         "200 OK",
         &kind,
         &format!(r#"{{"manifests":[{{"digest":"{digest}"}}]}}"#),
     );
-    answers.insert(0, (format!("/v2/a/manifests/{digest}").leak(), inner));
-    assert_eq!(check_times(answers, "x86_64").await, Ok(vec![9]));
+    responses.insert(0, (format!("/v2/a/manifests/{digest}").leak(), inner));
+    assert_eq!(check_times(responses, "x86_64").await, Ok(vec![9]));
 }
 
 #[tokio::test]
 async fn a_variant_that_was_not_copied_is_skipped() {
-    let mut answers = image(&[("amd64", SLOW), ("amd64", FAST)]);
+    let mut responses = image(&[("amd64", SLOW), ("amd64", FAST)]);
     let unknown = r#"{"errors":[{"code":"MANIFEST_UNKNOWN","message":"manifest unknown"}]}"#;
-    answers[1].1 = answer("404 Not Found", "", unknown);
-    assert_eq!(check_times(answers, "x86_64").await, Ok(vec![9]));
+    responses[1].1 = respond("404 Not Found", "", unknown);
+    assert_eq!(check_times(responses, "x86_64").await, Ok(vec![9]));
 }

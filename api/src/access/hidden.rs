@@ -16,7 +16,7 @@ use crate::http::{extract::Params, filters::Filters};
 const MAX_FILTER_VALUES: usize = 64;
 
 impl Guard {
-    /// Returns the reason to record for an answered request that isn't marked as a denial.
+    /// Returns the reason to record for a completed request that isn't marked as a denial.
     pub(super) fn hidden_denial(
         &self,
         grant: &Grant,

@@ -1,6 +1,6 @@
-//! The one place where requests are authorized, whether the cluster or the engine answers them.
+//! The one place where requests are authorized, whether the cluster or the engine handles them.
 //!
-//! [`Guard::answer`] identifies the client, checks the route's [`Permission`], records the request
+//! [`Guard::respond`] identifies the client, checks the route's [`Permission`], records the request
 //! if it is sensitive or denied, and removes the fields that the client's role may not see. Which
 //! objects a client sees, and what its commands may contain, is decided in
 //! `waxseal_cluster::access`.
@@ -81,7 +81,7 @@ impl Call {
         [Method::GET, Method::HEAD, Method::OPTIONS].contains(&self.method)
     }
 
-    /// Returns true if the request must be recorded before it is answered. A read from the cluster
+    /// Returns true if the request must be recorded before the response. A read from the cluster
     /// is recorded afterward instead, and only if it succeeds.
     fn is_recorded_first(&self, permission: Option<Permission>) -> bool {
         permission.is_none() || !self.is_read()
@@ -106,8 +106,8 @@ impl Guard {
         }
     }
 
-    /// Answers a request whose path has been normalized.
-    pub(crate) async fn answer(
+    /// Responds to a request whose path has been normalized.
+    pub(crate) async fn respond(
         &self,
         peer: &Peer,
         backend: &ApiBackend,
@@ -120,11 +120,11 @@ impl Guard {
         let permission = self.policy.permission(&call.method, call.path());
         let response = match peer.unrestricted() {
             Some(principal) => {
-                self.answer_unrestricted(principal, backend, request, call, permission)
+                self.respond_unrestricted(principal, backend, request, call, permission)
                     .await
             }
             // Boxed, so that the futures of the main socket's requests stay small.
-            None => Box::pin(self.answer_checked(peer, backend, request, call, permission)).await,
+            None => Box::pin(self.respond_checked(peer, backend, request, call, permission)).await,
         };
         if permission == Some(Permission::LEAVE) && response.status().is_success() {
             self.notes.log_all_locally();
@@ -132,9 +132,9 @@ impl Guard {
         response
     }
 
-    /// Answers a client of the main socket or with `--tlscacert`. These clients don't wait for the
+    /// Responds to a client of the main socket or with `--tlscacert`. These clients don't wait for the
     /// audit log, because they must work without a quorum.
-    async fn answer_unrestricted(
+    async fn respond_unrestricted(
         &self,
         principal: &Arc<Principal>,
         backend: &ApiBackend,
@@ -152,7 +152,7 @@ impl Guard {
             self.notes.add(self.note(principal, &call, action));
         }
         request.extensions_mut().insert(Arc::clone(principal));
-        let response = backend.answer(request).await;
+        let response = backend.respond(request).await;
         if let Some(action) = action.filter(|_| response.status().is_success()) {
             self.notes.add(self.note(principal, &call, action));
         }
@@ -162,8 +162,8 @@ impl Guard {
         response
     }
 
-    /// Answers a user or a client of a restricted socket.
-    async fn answer_checked(
+    /// Responds to a user or a client of a restricted socket.
+    async fn respond_checked(
         &self,
         peer: &Peer,
         backend: &ApiBackend,
@@ -175,8 +175,8 @@ impl Guard {
             Ok(principal) => principal,
             Err(error) => return call.fail(error),
         };
-        let answer = self.admit(peer, &principal, backend, request, (&call, permission));
-        let response = answer.await.unwrap_or_else(|error| call.fail(error));
+        let reply = self.admit(peer, &principal, backend, request, (&call, permission));
+        let response = reply.await.unwrap_or_else(|error| call.fail(error));
         let reason = match (response.extensions().get(), principal.grant()) {
             (Some(Denial(reason)), _) => Some(reason.clone()),
             (None, Ok(grant)) if grant.role != Role::Admin => {
@@ -222,7 +222,7 @@ impl Guard {
             let note = self.note(principal, call, action);
             notes::commit(&self.api, note).await?;
         }
-        // 5. Answer. The engine may take over the connection without returning a response.
+        // 5. Respond. The engine may take over the connection without returning a response.
         if permission.is_none() {
             peer.watch(grant);
         }
@@ -230,17 +230,17 @@ impl Guard {
             strip(&mut request);
         }
         request.extensions_mut().insert(Arc::clone(principal));
-        let answering = async {
+        let responding = async {
             if needed.reaches_engine(grant.role) {
-                backend.answer(request).await
+                backend.respond(request).await
             } else {
-                backend.swarm.answer(request).await
+                backend.swarm.respond(request).await
             }
         };
         let response = if !is_admin && needed == Permission::Deploy {
-            self.limits.meter(&principal.actor, answering).await
+            self.limits.meter(&principal.actor, responding).await
         } else {
-            answering.await
+            responding.await
         };
         if response.extensions().get::<Streamed>().is_some() {
             peer.watch(grant);

@@ -217,7 +217,7 @@ impl Notes {
 /// Commits a note, and returns once it is in the audit log.
 ///
 /// # Errors
-/// Fails if this manager can't commit now. The request must then not be answered.
+/// Fails if this manager can't commit now. The request must then be rejected.
 pub(super) async fn commit(api: &Api, note: AccessNote) -> Result<(), ApiError> {
     send(api, vec![note]).await.map_err(|error| {
         let cause = ApiError::from(error).message;

@@ -93,7 +93,7 @@ impl Permission {
         roles.map(|role| role_name(*role)).collect()
     }
 
-    /// Returns true if the host's engine may answer this role. Deployers and viewers see only the
+    /// Returns true if the host's engine may serve this role. Deployers and viewers see only the
     /// cluster, so they can't read or change the engine's local networks and events. The engine
     /// doesn't look up their images either, because it would connect to any address.
     pub(crate) fn reaches_engine(self, role: Role) -> bool {

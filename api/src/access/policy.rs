@@ -8,7 +8,7 @@ use super::permission::Permission;
 use crate::http::routes::Operation;
 
 /// Paths for GET that aren't in the route table, but that a restricted client may use. The engine
-/// answers the container routes, and `/networks/` is an alias.
+/// serves the container routes, and `/networks/` is an alias.
 pub(super) const OTHER_READS: [(&str, Permission); 3] = [
     ("/containers/{id}/json", Permission::InspectContainers),
     ("/containers/{id}/stats", Permission::ReadContainerStats),

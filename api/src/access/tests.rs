@@ -98,7 +98,7 @@ const ALLOWED: &str = "
     D POST /waxseal/v1/configs/versions
 ";
 
-/// Requests that only an engine answers, and other spellings of an administrator's routes.
+/// Requests that only an engine serves, and other spellings of an administrator's routes.
 const UNLISTED: [(&str, &str); 16] = [
     ("POST", "/containers/create"),
     ("POST", "/containers/x/exec"),
@@ -316,12 +316,16 @@ async fn viewers_and_discovery_get_no_environment_command_or_data() {
             "{path}"
         );
         for role in roles {
-            let answer = world.socket(*role).get(path).await;
-            assert!(answer.text.contains("shop_x"), "{path}: {}", answer.text);
+            let response = world.socket(*role).get(path).await;
             assert!(
-                !has_marker(&answer.text),
+                response.text.contains("shop_x"),
+                "{path}: {}",
+                response.text
+            );
+            assert!(
+                !has_marker(&response.text),
                 "{role:?} {path}: {}",
-                answer.text
+                response.text
             );
         }
     }
@@ -380,9 +384,9 @@ async fn only_administrators_get_a_value_from_the_cluster_object() {
     for role in [Role::Deployer, Role::Viewer] {
         for client in [world.user(role), world.socket(role)] {
             for path in ["/swarm", "/v1.41/swarm", "/v1.52/swarm"] {
-                let answer = client.get(path).await;
-                assert_eq!(answer.status, 200);
-                assert_eq!(answer.json(), expected);
+                let response = client.get(path).await;
+                assert_eq!(response.status, 200);
+                assert_eq!(response.json(), expected);
             }
         }
     }
@@ -393,7 +397,7 @@ async fn only_administrators_get_a_value_from_the_cluster_object() {
     for (role, status) in [(Role::Deployer, 403), (Role::Admin, 200)] {
         let request = http::Request::get("/swarm").header("user-agent", "Docker-Client/28.5.2");
         let request = request.body(Body::empty()).unwrap();
-        assert_eq!(world.user(role).answer(request).await.status(), status);
+        assert_eq!(world.user(role).respond(request).await.status(), status);
     }
 }
 
@@ -459,17 +463,17 @@ async fn another_stacks_objects_look_like_missing_ones() {
             ("networks", &json!({"Name": name, "Driver": "overlay"})),
             ("services", &service(name)),
         ] {
-            let answer = deployer.post(&format!("/{kind}/create"), body).await;
-            assert_eq!(answer.status, 403, "{kind} {name}: {}", answer.text);
+            let response = deployer.post(&format!("/{kind}/create"), body).await;
+            assert_eq!(response.status, 403, "{kind} {name}: {}", response.text);
         }
     }
     let mut joining = service("shop_y");
     joining["TaskTemplate"]["Networks"] = json!([{"Target": "bank_x"}]);
-    let answer = deployer.post("/services/create", &joining).await;
+    let response = deployer.post("/services/create", &joining).await;
     assert!(
-        answer.message().contains("--network bank_x"),
+        response.message().contains("--network bank_x"),
         "{}",
-        answer.text
+        response.text
     );
 }
 
@@ -514,8 +518,8 @@ async fn each_record_of_a_request_counts_toward_the_limit() {
             .await
     };
     for _ in 0..2000 / 300 {
-        let answer = import(Role::Deployer).await;
-        assert_eq!(answer.status, 200, "{}", answer.text);
+        let response = import(Role::Deployer).await;
+        assert_eq!(response.status, 200, "{}", response.text);
     }
     let commands = world.cluster.actors().len();
     assert_eq!(import(Role::Deployer).await.status, 429);
@@ -579,8 +583,8 @@ async fn a_refresh_counts_every_secret_that_it_can_change() {
     };
     // The fake cluster doesn't report outcomes, so a refresh that reaches it returns 503.
     for _ in 0..2000 / 300 {
-        let answer = refresh(Role::Deployer).await;
-        assert_eq!(answer.status, 503, "{}", answer.text);
+        let response = refresh(Role::Deployer).await;
+        assert_eq!(response.status, 503, "{}", response.text);
     }
     assert_eq!(refresh(Role::Deployer).await.status, 429);
     assert_eq!(refresh(Role::Admin).await.status, 503);
@@ -622,8 +626,8 @@ async fn confining_a_stack_lists_the_objects_that_its_name_claims() {
     let secret = json!({"Name": "db_pw", "Data": "eA=="});
     assert_eq!(admin.post("/secrets/create", &secret).await.status, 201);
     for adopted in [json!(["secret db_pw"]), json!([])] {
-        let answer = admin.post("/waxseal/v1/stacks/db", &json!({})).await;
-        assert_eq!(answer.json()["adopted"], adopted, "{}", answer.text);
+        let response = admin.post("/waxseal/v1/stacks/db", &json!({})).await;
+        assert_eq!(response.json()["adopted"], adopted, "{}", response.text);
     }
 }
 
@@ -631,12 +635,12 @@ async fn confining_a_stack_lists_the_objects_that_its_name_claims() {
 async fn a_denial_quotes_the_clients_text_in_its_command() {
     let world = World::new().await;
     let body = service("a; id\u{202e}_web");
-    let answer = world
+    let response = world
         .user(Role::Deployer)
         .post("/services/create", &body)
         .await;
     let expected = r"--stack-add 'a; id'$'\xe2\x80\xae'''`";
-    assert!(answer.message().ends_with(expected), "{}", answer.text);
+    assert!(response.message().ends_with(expected), "{}", response.text);
 }
 
 #[tokio::test]
@@ -707,8 +711,8 @@ async fn a_change_of_access_ends_streams_and_denies_requests() {
             tokio::time::timeout(within(1), &mut lost).await.is_ok(),
             "{message}"
         );
-        let answer = world.user(Role::Deployer).get("/secrets/shop_x").await;
-        assert!(answer.message().contains(message), "{}", answer.text);
+        let response = world.user(Role::Deployer).get("/secrets/shop_x").await;
+        assert!(response.message().contains(message), "{}", response.text);
     }
 }
 

@@ -218,17 +218,17 @@ pub(crate) async fn info(
         warnings,
         ..engine_info_fields(&daemon, &api.hub, Time::from(now))
     };
-    let Ok(Value::Object(mut answer)) = serde_json::to_value(info) else {
+    let Ok(Value::Object(mut response)) = serde_json::to_value(info) else {
         return Err(ApiError::internal(
             "failed to encode the system information",
         ));
     };
     for (since, name) in REMOVED_FIELDS {
         if version.is_some_and(|version| version >= since) {
-            answer.remove(name);
+            response.remove(name);
         }
     }
-    respond::ok(&answer)
+    respond::ok(&response)
 }
 
 async fn read_manager_view(store: &dyn Store) -> Result<ManagerView, ClusterError> {

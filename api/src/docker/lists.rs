@@ -89,7 +89,7 @@ pub(crate) fn routes() -> Routes {
             Permission::Admin,
             doc("Show disk usage (always empty, because this node has no images)")
                 .query(&["type", "verbose"])
-                .answers_with(disk_usage_schema),
+                .responds_with(disk_usage_schema),
             disk_usage,
         )
 }

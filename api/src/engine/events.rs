@@ -32,14 +32,14 @@ pub(super) async fn events(
     params: Params,
 ) -> Response {
     let engine = match api.query_engine(&head).await {
-        Ok(answer) if !answer.status().is_success() => return answer,
-        Ok(answer) => Some(answer),
+        Ok(response) if !response.status().is_success() => return response,
+        Ok(response) => Some(response),
         Err(_) => None,
     };
-    if let Some(answer) = &engine {
-        match_engine_format(answer.headers(), head.headers_mut());
+    if let Some(response) = &engine {
+        match_engine_format(response.headers(), head.headers_mut());
     }
-    let swarm = api.swarm.answer(head.request()).await;
+    let swarm = api.swarm.respond(head.request()).await;
     if !swarm.status().is_success() {
         return swarm;
     }
@@ -47,8 +47,8 @@ pub(super) async fn events(
     let has_engine = engine.is_some();
     let mut swarm = lines(swarm);
     let mut engine = match engine {
-        Some(answer) => {
-            let (engine_head, body) = answer.into_parts();
+        Some(response) => {
+            let (engine_head, body) = response.into_parts();
             parts = engine_head;
             lines(body)
         }

@@ -49,7 +49,7 @@ pub(super) struct EngineInfoCache {
     /// True from when the engine exits until the restarted engine's version has been queried.
     has_ended: watch::Sender<bool>,
     /// The deadline for [`FIRST_RESPONSE_TIMEOUT`], measured from the first ping.
-    first_answer_until: Mutex<Option<Instant>>,
+    first_response_until: Mutex<Option<Instant>>,
 }
 
 impl EngineInfoCache {
@@ -61,7 +61,7 @@ impl EngineInfoCache {
             is_current: AtomicBool::new(false),
             is_outdated: Notify::new(),
             has_ended: watch::Sender::default(),
-            first_answer_until: Mutex::new(None),
+            first_response_until: Mutex::new(None),
         }
     }
 
@@ -80,7 +80,7 @@ impl EngineInfoCache {
         let mut headers = self.headers.subscribe();
         if headers.borrow().is_empty() {
             let until = Instant::now() + FIRST_RESPONSE_TIMEOUT;
-            let until = *self.first_answer_until.lock().get_or_insert(until);
+            let until = *self.first_response_until.lock().get_or_insert(until);
             // On timeout, continue without the headers, as if the engine were down.
             let _ = timeout_at(until, headers.wait_for(|headers| !headers.is_empty())).await;
         }
@@ -126,15 +126,15 @@ impl EngineInfoCache {
         if_down: IfDown,
     ) -> Result<(Response, Connection), EngineUnreachable> {
         self.adapt(engine, &mut request, if_down).await?;
-        let answer = engine.send(request, if_down).await?;
-        self.compare(answer.0.headers());
-        Ok(answer)
+        let response = engine.send(request, if_down).await?;
+        self.compare(response.0.headers());
+        Ok(response)
     }
 
     /// Marks the cache as outdated if a response shows that the engine's version changed.
-    fn compare(&self, answer: &HeaderMap) {
+    fn compare(&self, response: &HeaderMap) {
         let known = self.headers.borrow();
-        let differs = |name| answer.contains_key(name) && answer.get(name) != known.get(name);
+        let differs = |name| response.contains_key(name) && response.get(name) != known.get(name);
         if VERSION_HEADERS.iter().any(differs) {
             self.is_outdated.notify_one();
         }
@@ -146,10 +146,10 @@ impl EngineInfoCache {
             let asked = self.ask(engine, IfDown::Fail).await;
             let asked =
                 asked.inspect_err(|error| debug!(%error, "failed to query the Docker Engine"));
-            let has_answered = asked.unwrap_or(false);
-            self.is_current.store(has_answered, Ordering::Relaxed);
+            let has_responded = asked.unwrap_or(false);
+            self.is_current.store(has_responded, Ordering::Relaxed);
             self.has_ended.send_replace(false);
-            if !has_answered {
+            if !has_responded {
                 tokio::time::sleep(RETRY_INTERVAL).await;
                 continue;
             }
@@ -195,8 +195,8 @@ impl EngineInfoCache {
     }
 }
 
-async fn read_version_range(answer: Response) -> Option<VersionRange> {
-    let value = BufferedJson::read(answer).await.ok()?.value;
+async fn read_version_range(response: Response) -> Option<VersionRange> {
+    let value = BufferedJson::read(response).await.ok()?.value;
     let version = |field: &str| Some(ApiVersion::parse(value.get(field)?.as_str()?));
     Some(VersionRange {
         oldest: version("MinAPIVersion")?,

@@ -19,11 +19,11 @@ pub(super) struct BufferedJson {
 
 impl BufferedJson {
     /// Reads a JSON response. Returns `Err` if the response is an error or is not JSON.
-    pub(super) async fn read(answer: Response) -> Result<BufferedJson, Response> {
-        if !answer.status().is_success() {
-            return Err(answer);
+    pub(super) async fn read(response: Response) -> Result<BufferedJson, Response> {
+        if !response.status().is_success() {
+            return Err(response);
         }
-        let (head, body) = answer.into_parts();
+        let (head, body) = response.into_parts();
         let broken = |error: &dyn std::fmt::Display| {
             let text = format!("failed to read a response: {error}");
             ApiError::new(StatusCode::BAD_GATEWAY, text).into_response()

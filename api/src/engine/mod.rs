@@ -39,7 +39,7 @@ use self::{
     client::EngineClient, facts::EngineInfoCache, negotiation::Negotiation,
     request_head::OriginalRequest,
 };
-use crate::http::{socket::raw_answer::RawHandoff, swarm_api::SwarmApi, version::unversioned};
+use crate::http::{socket::raw_response::RawHandoff, swarm_api::SwarmApi, version::unversioned};
 
 /// First path segments that the swarm handles.
 const SWARM_PATHS: [&str; 7] = [
@@ -112,29 +112,29 @@ impl CombinedApi {
         }
         let raw = raw::traffic(&request)
             .and_then(|traffic| Some((request.extensions_mut().remove::<RawHandoff>()?, traffic)));
-        let answer = match raw {
-            Some((answer, traffic)) => self.pass_raw(request, answer, traffic).await,
+        let response = match raw {
+            Some((response, traffic)) => self.pass_raw(request, response, traffic).await,
             None => self.pass(request).await,
         };
-        answer.into_response()
+        response.into_response()
     }
 }
 
 impl CombinedRouter {
     /// Routes a request. Most requests are routed by their first path segment, which avoids the
     /// copies that [`OriginalRequest`] and the router make.
-    pub(crate) fn answer(&self, mut request: Request) -> BoxFuture<'static, Response> {
+    pub(crate) fn respond(&self, mut request: Request) -> BoxFuture<'static, Response> {
         let api = Arc::clone(&self.api);
         let path = unversioned(request.uri().path());
         let first = path.split('/').nth(1).unwrap_or_default();
         if path == "/_ping" && matches!(*request.method(), Method::GET | Method::HEAD) {
             async move { api.ping(request).await }.boxed()
         } else if SWARM_PATHS.contains(&first) {
-            api.swarm.answer(request).boxed()
+            api.swarm.respond(request).boxed()
         } else if SHARED_PATHS.contains(&first) {
             OriginalRequest::keep(&mut request);
-            let answer = self.routes.clone().call(request);
-            answer.map(|Ok(answer)| answer).boxed()
+            let response = self.routes.clone().call(request);
+            response.map(|Ok(response)| response).boxed()
         } else {
             async move { api.forward_to_engine(request).await }.boxed()
         }
@@ -153,7 +153,7 @@ async fn distribution(
     request: Request,
 ) -> Response {
     if path.strip_suffix("/json").is_some_and(is_host_image) {
-        api.swarm.answer(OriginalRequest::restore(request)).await
+        api.swarm.respond(OriginalRequest::restore(request)).await
     } else {
         engine(State(api), request).await
     }

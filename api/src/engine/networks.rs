@@ -67,12 +67,12 @@ struct ResolvedNetwork {
 impl CombinedApi {
     /// Lists the cluster networks that match the request, or `None` if they are unavailable.
     async fn cluster_networks(&self, head: &RequestHead) -> Result<Option<Vec<Value>>, Response> {
-        let answer = timeout(CLUSTER_TIMEOUT, self.swarm.answer(head.request()));
-        let Ok(answer) = answer.await else {
+        let response = timeout(CLUSTER_TIMEOUT, self.swarm.respond(head.request()));
+        let Ok(response) = response.await else {
             return Ok(None);
         };
-        let is_complete = answer.extensions().get::<CompleteList>().is_some();
-        let mut networks = list_of(BufferedJson::read(answer).await?.value);
+        let is_complete = response.extensions().get::<CompleteList>().is_some();
+        let mut networks = list_of(BufferedJson::read(response).await?.value);
         // Drop Waxseal's stand-ins for `host`, `none`, and `bridge`; the engine lists the real
         // ones.
         networks.retain(|network| network["Scope"] == SWARM);
@@ -88,8 +88,8 @@ impl CombinedApi {
         Ok(Networks {
             cluster: cluster?.map(parse_networks),
             engine: match engine {
-                Ok(answer) => Ok(parse_networks(list_of(
-                    BufferedJson::read(answer).await?.value,
+                Ok(response) => Ok(parse_networks(list_of(
+                    BufferedJson::read(response).await?.value,
                 ))),
                 Err(error) => Err(error),
             },
@@ -110,7 +110,7 @@ impl Networks {
         let engine: Vec<Network> = engine.cloned().collect();
         let found = find(&engine, cluster, input, purpose).map_err(|error| match &self.engine {
             // The network may exist in the unreachable engine.
-            Err(no_answer) if error.status == StatusCode::NOT_FOUND => no_answer.clone().into(),
+            Err(no_response) if error.status == StatusCode::NOT_FOUND => no_response.clone().into(),
             _ => error,
         })?;
         Ok(ResolvedNetwork {
@@ -136,10 +136,10 @@ pub(super) async fn list(
     let Ok(engine) = api.query_engine(&head).await else {
         return Ok(respond::list(networks).into_response());
     };
-    let mut answer = BufferedJson::read(engine).await?;
+    let mut response = BufferedJson::read(engine).await?;
     let id = |network: &Value| network["Id"].as_str().unwrap_or_default().to_owned();
     let known: HashSet<String> = networks.iter().map(id).collect();
-    let mut of_engine = list_of(answer.value.take());
+    let mut of_engine = list_of(response.value.take());
     of_engine.retain(|network| !known.contains(&id(network)));
     // A filter can match a cluster network and the engine's copy differently, so detect leftover
     // copies without the filter.
@@ -152,8 +152,8 @@ pub(super) async fn list(
         of_engine.retain(|network| network["Scope"] != SWARM || existing.contains(&id(network)));
     }
     networks.append(&mut of_engine);
-    answer.value = networks.into();
-    Ok(answer.into_response())
+    response.value = networks.into();
+    Ok(response.into_response())
 }
 
 /// Inspects a network. If it is in use on this host, the engine responds and adds its containers.
@@ -167,9 +167,9 @@ pub(super) async fn inspect(
     // Clients send this request before attaching a service, which doesn't need the engine. The
     // predefined networks exist in both scopes.
     if scope == SWARM && !params.lenient_bool("verbose") {
-        let answer = api.swarm.answer(head.request()).await;
-        if answer.status() != StatusCode::NOT_FOUND {
-            return Ok(answer);
+        let response = api.swarm.respond(head.request()).await;
+        if response.status() != StatusCode::NOT_FOUND {
+            return Ok(response);
         }
     }
     let networks = api.all_networks(&head).await?;
@@ -177,29 +177,29 @@ pub(super) async fn inspect(
     let named = named.map_err(ApiError::into_response)?;
     let head = head.with_path(&format!("/networks/{}", named.id));
     if !named.is_in_engine {
-        return Ok(api.swarm.answer(head.request()).await);
+        return Ok(api.swarm.respond(head.request()).await);
     }
-    let answer = api.pass(head.request()).await.into_response();
+    let response = api.pass(head.request()).await.into_response();
     if !named.is_in_cluster && !params.lenient_bool("verbose") {
-        return Ok(answer);
+        return Ok(response);
     }
-    let mut answer = BufferedJson::read(answer).await?;
+    let mut response = BufferedJson::read(response).await?;
     // Before version 29, the engine reports a missing virtual IP as `<nil>`.
-    if let Some(Value::Object(services)) = answer.value.get_mut("Services") {
+    if let Some(Value::Object(services)) = response.value.get_mut("Services") {
         for vip in services.values_mut().filter_map(|it| it.get_mut("VIP")) {
             *vip = address(vip.as_str().unwrap_or_default()).into();
         }
     }
     // Only the managers track how many addresses are in use.
     if named.is_in_cluster
-        && let Ok(swarm) = timeout(CLUSTER_TIMEOUT, api.swarm.answer(head.request())).await
+        && let Ok(swarm) = timeout(CLUSTER_TIMEOUT, api.swarm.respond(head.request())).await
         && let Ok(mut swarm) = BufferedJson::read(swarm).await
         && let Some(status) = swarm.value.get_mut("Status")
-        && let Value::Object(fields) = &mut answer.value
+        && let Value::Object(fields) = &mut response.value
     {
         fields.insert("Status".to_owned(), status.take());
     }
-    Ok(answer.into_response())
+    Ok(response.into_response())
 }
 
 /// Removes a network. A short ID prefix is accepted only if no network could have that name.
@@ -210,18 +210,18 @@ pub(super) async fn remove(
 ) -> Result<Response, Response> {
     let networks = api.all_networks(&head).await?;
     let named = networks.find(&input, Purpose::Remove);
-    if let (Ok(named), Err(no_answer)) = (&named, &networks.engine)
+    if let (Ok(named), Err(no_response)) = (&named, &networks.engine)
         && !named.is_certain
     {
-        return Err(ApiError::from(no_answer.clone()).into_response());
+        return Err(ApiError::from(no_response.clone()).into_response());
     }
     if networks.cluster.is_none() && !named.as_ref().is_ok_and(|named| named.is_certain) {
         // The cluster's networks couldn't be listed, so look up this one. A worker returns 404. A
         // manager that was only slow finds the network; otherwise, it returns an error.
         let probe = head.get(&format!("{}?scope={SWARM}", head.path()));
-        match BufferedJson::read(api.swarm.answer(probe.request()).await).await {
+        match BufferedJson::read(api.swarm.respond(probe.request()).await).await {
             Ok(found) if found.value["Name"] == input || found.value["Id"] == input => {
-                return Ok(api.swarm.answer(head.request()).await);
+                return Ok(api.swarm.respond(head.request()).await);
             }
             Err(error) if error.status().is_server_error() => return Err(error),
             _ => {}
@@ -230,7 +230,7 @@ pub(super) async fn remove(
     let named = named.map_err(ApiError::into_response)?;
     let request = head.with_path(&format!("/networks/{}", named.id)).request();
     if named.is_in_cluster {
-        Ok(api.swarm.answer(request).await)
+        Ok(api.swarm.respond(request).await)
     } else {
         Ok(api.pass(request).await.into_response())
     }
@@ -262,12 +262,12 @@ pub(super) async fn create(
     };
     if wanted.driver == OVERLAY || wanted.scope == SWARM || wanted.ingress {
         let of_engine = head.get("/networks");
-        if let Ok(answer) = api.query_engine(&of_engine).await
-            && is_taken(list_of(BufferedJson::read(answer).await?.value), LOCAL)
+        if let Ok(response) = api.query_engine(&of_engine).await
+            && is_taken(list_of(BufferedJson::read(response).await?.value), LOCAL)
         {
             return Err(name_conflict(&wanted.name).into_response());
         }
-        return Ok(api.swarm.answer(head.with_body(body)).await);
+        return Ok(api.swarm.respond(head.with_body(body)).await);
     }
     let of_cluster = api
         .cluster_networks(&head.get(CLUSTER_NETWORKS_PATH))
@@ -275,16 +275,16 @@ pub(super) async fn create(
     if is_taken(of_cluster.unwrap_or_default(), SWARM) {
         return Err(name_conflict(&wanted.name).into_response());
     }
-    let answer = api.pass(head.with_body(body.clone())).await;
-    let answer = answer.map_err(ApiError::into_response)?;
-    if answer.status() != StatusCode::FORBIDDEN {
-        return Ok(answer);
+    let response = api.pass(head.with_body(body.clone())).await;
+    let response = response.map_err(ApiError::into_response)?;
+    if response.status() != StatusCode::FORBIDDEN {
+        return Ok(response);
     }
     // Only the engine can determine whether a plugin driver's networks span hosts.
-    let (parts, text) = answer.into_parts();
+    let (parts, text) = response.into_parts();
     let text = to_bytes(text, MAX_BODY_BYTES).await.unwrap_or_default();
     if String::from_utf8_lossy(&text).contains(MULTI_HOST) {
-        Ok(api.swarm.answer(head.with_body(body)).await)
+        Ok(api.swarm.respond(head.with_body(body)).await)
     } else {
         Ok(Response::from_parts(parts, text.into()))
     }
@@ -296,7 +296,7 @@ pub(super) async fn prune(
     head: RequestHead,
 ) -> Result<Response, Response> {
     const REMOVED: &str = "NetworksDeleted";
-    let mut swarm = BufferedJson::read(api.swarm.answer(head.request()).await).await?;
+    let mut swarm = BufferedJson::read(api.swarm.respond(head.request()).await).await?;
     // Don't use a timeout: removing many networks is slow, and a timeout would cancel it.
     let pruning = api.facts.send(&api.engine, head.request(), IfDown::Fail);
     let Ok((engine, _connection)) = pruning.await else {

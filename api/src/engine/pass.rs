@@ -27,25 +27,27 @@ impl CombinedApi {
             request.headers_mut().remove(header::CONNECTION);
             None
         };
-        let (mut answer, connection) = self.facts.send(&self.engine, request, IfDown::Wait).await?;
-        if answer.status() == StatusCode::SWITCHING_PROTOCOLS {
+        let (mut response, connection) =
+            self.facts.send(&self.engine, request, IfDown::Wait).await?;
+        if response.status() == StatusCode::SWITCHING_PROTOCOLS {
             if let (Some(client), Some(after_upgrade)) = (client, after_upgrade) {
-                let engine = hyper::upgrade::on(&mut answer);
+                let engine = hyper::upgrade::on(&mut response);
                 after_upgrade.set(copy_both(client, engine, connection));
             }
-            return Ok(answer);
+            return Ok(response);
         }
-        answer.headers_mut().remove(header::CONNECTION);
-        if !answer.headers().contains_key(header::CONTENT_LENGTH) && !answer.body().is_end_stream()
+        response.headers_mut().remove(header::CONNECTION);
+        if !response.headers().contains_key(header::CONTENT_LENGTH)
+            && !response.body().is_end_stream()
         {
-            answer.extensions_mut().insert(Streamed);
-            if !answer.headers().contains_key(header::TRANSFER_ENCODING) {
+            response.extensions_mut().insert(Streamed);
+            if !response.headers().contains_key(header::TRANSFER_ENCODING) {
                 // This is raw container output for a client that doesn't support upgrades. It ends
                 // when the connection closes, as in HTTP/1.0.
-                *answer.version_mut() = Version::HTTP_10;
+                *response.version_mut() = Version::HTTP_10;
             }
         }
-        Ok(answer)
+        Ok(response)
     }
 }
 

@@ -9,7 +9,7 @@ use hyper::body::Body;
 use super::{CombinedApi, client::IfDown};
 use crate::http::{
     error::ApiError,
-    socket::raw_answer::{RawHandoff, Traffic},
+    socket::raw_response::{RawHandoff, Traffic},
     version::unversioned,
 };
 
@@ -39,7 +39,7 @@ impl CombinedApi {
     pub(super) async fn pass_raw(
         &self,
         mut request: Request,
-        answer: RawHandoff,
+        response: RawHandoff,
         traffic: Traffic,
     ) -> Result<Response, ApiError> {
         self.facts
@@ -55,7 +55,7 @@ impl CombinedApi {
         let host = head.headers.entry(header::HOST);
         host.or_insert(HeaderValue::from_static("docker"));
         let source = self.engine.ask(&encode(&head, &body)).await?;
-        match answer.hand_off(source, traffic).await {}
+        match response.hand_off(source, traffic).await {}
     }
 }
 

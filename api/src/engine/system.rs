@@ -30,11 +30,13 @@ const HUNG_TIMEOUT: Duration = Duration::from_millis(500);
 impl CombinedApi {
     /// Responds to a ping without waiting for the engine, since clients ping before every command.
     pub(super) async fn ping(&self, request: Request) -> Response {
-        let mut answer = self.swarm.answer(request).await;
-        if answer.status().is_success() {
-            answer.headers_mut().extend(self.facts.ping_headers().await);
+        let mut response = self.swarm.respond(request).await;
+        if response.status().is_success() {
+            response
+                .headers_mut()
+                .extend(self.facts.ping_headers().await);
         }
-        answer
+        response
     }
 
     /// Sends the engine a request that the swarm also handles. Fails immediately if the engine is
@@ -51,10 +53,10 @@ impl CombinedApi {
         let (engine, request) = (self.engine.clone(), head.request());
         let facts = Arc::clone(&self.facts);
         let mut asking = Box::pin(async move { facts.send(&engine, request, IfDown::Fail).await });
-        let answer = timeout(limit, &mut asking).await;
-        self.is_hung.store(answer.is_err(), Ordering::Relaxed);
-        if let Ok(answer) = answer {
-            return Ok(answer?.0);
+        let response = timeout(limit, &mut asking).await;
+        self.is_hung.store(response.is_err(), Ordering::Relaxed);
+        if let Ok(response) = response {
+            return Ok(response?.0);
         }
         // Keep waiting in the background and clear `is_hung` on a late response. Otherwise, a busy
         // engine would stay on the short timeout forever.
@@ -77,7 +79,7 @@ impl CombinedApi {
         &self,
         head: &RequestHead,
     ) -> Result<(BufferedJson, Result<BufferedJson, EngineUnreachable>), Response> {
-        let swarm = self.swarm.answer(head.request());
+        let swarm = self.swarm.respond(head.request());
         let (swarm, engine) = tokio::join!(swarm, self.query_engine(head));
         let swarm = BufferedJson::read(swarm).await?;
         Ok(match engine {
@@ -122,23 +124,23 @@ pub(super) async fn info(
 ) -> Result<Response, Response> {
     let (mut swarm, engine) = api.query_both(&head).await?;
     let mut warnings = take_list(&mut swarm.value, "Warnings");
-    let (mut answer, swarm) = match engine {
+    let (mut response, swarm) = match engine {
         Ok(engine) => (engine, swarm.value.get_mut("Swarm").map(Value::take)),
         Err(error) => {
             warnings.push(json!(format!("WARNING: {error}")));
             (swarm, None)
         }
     };
-    let mut all = take_list(&mut answer.value, "Warnings");
+    let mut all = take_list(&mut response.value, "Warnings");
     // The cluster reports this warning too, but only after the daemon has checked the engine.
-    let plugins = Vec::<String>::deserialize(&answer.value["Plugins"]["Authorization"]);
+    let plugins = Vec::<String>::deserialize(&response.value["Plugins"]["Authorization"]);
     let bypassed = authorization_warning(&plugins.unwrap_or_default());
     let bypassed = bypassed.map(|text| json!(format!("WARNING: {text}")));
     all.extend(bypassed.filter(|warning| !warnings.contains(warning)));
     all.append(&mut warnings);
-    if let Value::Object(fields) = &mut answer.value {
+    if let Value::Object(fields) = &mut response.value {
         fields.extend(swarm.map(|swarm| ("Swarm".to_owned(), swarm)));
         fields.insert("Warnings".to_owned(), list_or_null(all));
     }
-    Ok(answer.into_response())
+    Ok(response.into_response())
 }

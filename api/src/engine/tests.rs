@@ -56,8 +56,8 @@ async fn asked(server: &Running, method: &str, path: &str, body: &str) -> (Strin
         "{method} {path} HTTP/1.1\r\nHost: d\r\nContent-Type: application/json\r\n\
          Content-Length: {length}\r\n\r\n{body}"
     );
-    let answer = exchange(&mut stream, &request).await;
-    let (head, body) = answer.split_once("\r\n\r\n").unwrap();
+    let response = exchange(&mut stream, &request).await;
+    let (head, body) = response.split_once("\r\n\r\n").unwrap();
     (
         head.to_lowercase(),
         serde_json::from_str(body).unwrap_or_default(),
@@ -105,10 +105,10 @@ async fn the_engines_versions_hold_for_the_swarm_too() {
     let mut engine = FakeEngine::start("versions", Router::new());
     let server = before(&engine).await;
     got(&server, "/_ping").await;
-    let (head, answer) = got(&server, "/v1.42/nodes").await;
+    let (head, response) = got(&server, "/v1.42/nodes").await;
     assert!(head.starts_with("http/1.1 400"), "{head}");
     let text = "client version 1.42 is too new. Maximum supported API version is 1.41";
-    assert_eq!(answer["message"], text);
+    assert_eq!(response["message"], text);
     let (head, _) = got(&server, "/v1.12/nodes").await;
     assert!(head.starts_with("http/1.1 200"), "{head}");
     // Upgrade the engine. Its next response reveals the new version.
@@ -238,11 +238,11 @@ async fn trailers(request: Request) -> Response {
     let trailers = body.trailers().unwrap().clone();
     let frames = [Frame::data(body.to_bytes()), Frame::trailers(trailers)];
     let frames = stream::iter(frames.map(Ok::<_, std::io::Error>));
-    let mut answer = Response::new(Body::new(StreamBody::new(frames)));
-    let headers = answer.headers_mut();
+    let mut response = Response::new(Body::new(StreamBody::new(frames)));
+    let headers = response.headers_mut();
     headers.insert("trailer", HeaderValue::from_static("x-sum"));
     headers.insert("x-seen", auth);
-    answer
+    response
 }
 
 #[tokio::test]
@@ -324,9 +324,9 @@ async fn a_refusal_is_read_by_a_client_that_still_sends() {
     let mut engine = FakeEngine::start("refuse", Router::new().route("/build", post(refuse)));
     let server = before(&engine).await;
     let body = "x".repeat(20 << 20);
-    let (head, answer) = asked(&server, "POST", "/build", &body).await;
+    let (head, response) = asked(&server, "POST", "/build", &body).await;
     assert!(head.starts_with("http/1.1 404"), "{head}");
-    assert_eq!(answer["message"], "no such thing");
+    assert_eq!(response["message"], "no such thing");
     server.stop().await;
     engine.stop().await;
 }
@@ -344,8 +344,8 @@ async fn a_build_sends_the_credentials_of_many_registries() {
         "POST /build HTTP/1.1\r\nHost: d\r\nX-Registry-Config: {config}\r\n\
          Content-Length: 0\r\n\r\n"
     );
-    let answer = exchange(&mut server.connect().await, &request).await;
-    assert!(answer.ends_with("{\"length\":204800}"), "{answer}");
+    let response = exchange(&mut server.connect().await, &request).await;
+    assert!(response.ends_with("{\"length\":204800}"), "{response}");
     server.stop().await;
     engine.stop().await;
 }
@@ -358,8 +358,8 @@ async fn an_upgraded_connection_passes_the_end_of_input() {
     let mut stream = server.connect().await;
     let head = "POST /v1.41/exec/1/start HTTP/1.1\r\nHost: d\r\nConnection: Upgrade\r\n\
                 Upgrade: tcp\r\nContent-Length: 2\r\n\r\n{}";
-    let answer = exchange(&mut stream, head).await;
-    assert!(answer.starts_with("HTTP/1.1 101"), "{answer}");
+    let response = exchange(&mut stream, head).await;
+    assert!(response.starts_with("HTTP/1.1 101"), "{response}");
     stream.write_all(&vec![b'x'; 1 << 20]).await.unwrap();
     stream.shutdown().await.unwrap();
     let mut rest = String::new();
@@ -380,12 +380,12 @@ async fn a_refused_attach_does_not_leave_the_client_with_the_engine() {
     let requests = "POST /containers/1/attach HTTP/1.1\r\nHost: d\r\n\r\n\
                     GET /info HTTP/1.1\r\nHost: d\r\n\r\n";
     stream.write_all(requests.as_bytes()).await.unwrap();
-    let mut answers = String::new();
-    let read = timeout(SOON, stream.read_to_string(&mut answers)).await;
+    let mut responses = String::new();
+    let read = timeout(SOON, stream.read_to_string(&mut responses)).await;
     read.unwrap().unwrap();
-    assert!(answers.starts_with("HTTP/1.1 404"), "{answers}");
-    assert!(answers.contains("connection: close"), "{answers}");
-    assert_eq!(answers.matches("HTTP/1.1").count(), 1, "{answers}");
+    assert!(responses.starts_with("HTTP/1.1 404"), "{responses}");
+    assert!(responses.contains("connection: close"), "{responses}");
+    assert_eq!(responses.matches("HTTP/1.1").count(), 1, "{responses}");
     drop(stream);
     server.stop().await;
     engine.stop().await;
@@ -417,8 +417,8 @@ async fn a_client_that_leaves_ends_its_request_in_the_engine() {
     for path in ["logs?follow=1", "export"] {
         let mut stream = server.connect().await;
         let request = format!("GET /containers/1/{path} HTTP/1.1\r\nHost: d\r\n\r\n");
-        let answer = exchange(&mut stream, &request).await;
-        assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
+        let response = exchange(&mut stream, &request).await;
+        assert!(response.starts_with("HTTP/1.1 200"), "{response}");
         assert!(ended.try_recv().is_err());
         drop(stream);
         timeout(SOON, ended.recv()).await.unwrap().unwrap();
@@ -446,10 +446,10 @@ async fn images_and_files_pass_as_the_engine_sends_them() {
         exchange(&mut stream, "GET /_ping HTTP/1.1\r\nHost: d\r\n\r\n").await;
         let request = format!("GET /v1.41/images/{name}/get HTTP/1.1\r\nHost: d\r\n\r\n");
         stream.write_all(request.as_bytes()).await.unwrap();
-        let mut answer = String::new();
-        let read = timeout(SOON, stream.read_to_string(&mut answer)).await;
+        let mut response = String::new();
+        let read = timeout(SOON, stream.read_to_string(&mut response)).await;
         read.unwrap().unwrap();
-        let (head, body) = answer.split_once("\r\n\r\n").unwrap();
+        let (head, body) = response.split_once("\r\n\r\n").unwrap();
         let head = head.to_lowercase();
         assert!(head.starts_with(&format!("http/1.1 {status}")), "{head}");
         assert!(head.contains("connection: close"), "{head}");
@@ -466,9 +466,9 @@ async fn only_routes_of_the_engine_need_it() {
     let server = before(&engine).await;
     engine.stop().await;
     for path in ["/containers/json", "/images/1/get"] {
-        let (head, answer) = got(&server, path).await;
+        let (head, response) = got(&server, path).await;
         assert!(head.starts_with("http/1.1 503"), "{head}");
-        let text = answer["message"].as_str().unwrap();
+        let text = response["message"].as_str().unwrap();
         assert!(
             text.starts_with("this host's Docker Engine is not responding"),
             "{text}"

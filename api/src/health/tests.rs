@@ -247,8 +247,8 @@ async fn a_viewer_of_one_stack_sees_neither_other_stacks_nor_text_from_nodes() {
         });
         let secret = json!({"Name": format!("{stack}_key"), "Driver": {"Name": "generate"}});
         for (path, body) in [("/services/create", service), ("/secrets/create", secret)] {
-            let answer = client.post(path, &body).await;
-            assert_eq!(answer.status, 201, "{}", answer.text);
+            let response = client.post(path, &body).await;
+            assert_eq!(response.status, 201, "{}", response.text);
         }
     }
     // Each service has a paused update, and each secret has failed to rotate.
@@ -294,8 +294,8 @@ async fn a_node_can_blame_a_leftover_container_only_on_a_service_that_it_may_run
         let placement = json!({"Constraints": [format!("node.role=={role}")]});
         let task = json!({"ContainerSpec": {"Image": "web"}, "Placement": placement});
         let service = json!({"Name": role, "TaskTemplate": task});
-        let answer = client.post("/services/create", &service).await;
-        let created: serde_json::Value = serde_json::from_str(&answer.text).unwrap();
+        let response = client.post("/services/create", &service).await;
+        let created: serde_json::Value = serde_json::from_str(&response.text).unwrap();
         world.containers = vec![ContainerProblem {
             kind: Kind::Renamed.into(),
             service_id: created["ID"].as_str().unwrap().to_owned(),
@@ -311,10 +311,10 @@ async fn a_node_can_blame_a_leftover_container_only_on_a_service_that_it_may_run
 async fn tasks_that_predate_their_variables_are_found_until_an_update_replaces_them() {
     let world = World::new().await;
     let service = json!({"Name": "web", "TaskTemplate": {"ContainerSpec": {"Image": "web"}}});
-    let answer = Client::of(&world.cluster)
+    let response = Client::of(&world.cluster)
         .post("/services/create", &service)
         .await;
-    assert_eq!(answer.status, 201, "{}", answer.text);
+    assert_eq!(response.status, 201, "{}", response.text);
     let now = world.cluster.now();
     world.cluster.edit(|snapshot| {
         let task = build_task(
@@ -369,8 +369,8 @@ async fn a_changed_value_that_stays_unread_is_a_notice() {
         ("/services/create", service),
         ("/waxseal/v1/secrets/versions", update),
     ] {
-        let answer = client.post(path, &body).await;
-        assert!(answer.status.is_success(), "{}", answer.text);
+        let response = client.post(path, &body).await;
+        assert!(response.status.is_success(), "{}", response.text);
     }
     let now = world.cluster.now();
     let find = |minutes: Option<i64>, read: ReadState| {

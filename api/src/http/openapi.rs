@@ -118,7 +118,7 @@ fn describe(operation: &Operation, generator: &mut SchemaGenerator) -> Value {
     let mut success = json!({"description": doc.summary});
     if let Some(media_type) = doc.media_type.filter(|_| operation.method != Method::HEAD) {
         let mut content = json!({});
-        if let Some(schema) = doc.answer {
+        if let Some(schema) = doc.response {
             content["schema"] = schema(generator).into();
         }
         success["content"] = json!({media_type: content});

@@ -56,7 +56,7 @@ pub(crate) struct Doc {
     /// The response's media type, if it has a body.
     pub(crate) media_type: Option<&'static str>,
     /// Schema of a JSON response.
-    pub(crate) answer: Option<DeriveSchema>,
+    pub(crate) response: Option<DeriveSchema>,
 }
 
 /// The inputs that a handler reads from a request.
@@ -77,7 +77,7 @@ pub(crate) const fn doc(summary: &'static str) -> Doc {
         query: &[],
         success: StatusCode::OK,
         media_type: Some("application/json"),
-        answer: None,
+        response: None,
     }
 }
 
@@ -93,12 +93,12 @@ impl Doc {
     }
 
     pub(crate) const fn returns<T: JsonSchema>(self) -> Doc {
-        self.answers_with(SchemaGenerator::subschema_for::<T>)
+        self.responds_with(SchemaGenerator::subschema_for::<T>)
     }
 
     /// Sets the schema of a response that has no Rust type.
-    pub(crate) const fn answers_with(mut self, schema: DeriveSchema) -> Doc {
-        self.answer = Some(schema);
+    pub(crate) const fn responds_with(mut self, schema: DeriveSchema) -> Doc {
+        self.response = Some(schema);
         self
     }
 

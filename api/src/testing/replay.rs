@@ -44,7 +44,8 @@ pub(crate) struct Exchange {
     pub(super) path: String,
     pub(super) status: u16,
     pub(super) body: Option<Value>,
-    pub(super) answer: Option<Value>,
+    #[serde(rename = "answer")]
+    pub(super) response: Option<Value>,
 }
 
 /// A client for an in-process server.
@@ -58,14 +59,14 @@ pub(crate) struct Client {
 
 /// A response whose body has been fully read.
 #[derive(Debug)]
-pub(crate) struct Answer {
+pub(crate) struct Reply {
     pub(crate) status: StatusCode,
     pub(crate) headers: http::HeaderMap,
     pub(crate) text: String,
     pub(super) bytes: bytes::Bytes,
 }
 
-impl Answer {
+impl Reply {
     pub(crate) fn json(&self) -> Value {
         serde_json::from_str(&self.text).unwrap_or(Value::Null)
     }
@@ -96,32 +97,32 @@ impl Client {
             .header("content-type", "application/json")
             .body(body)
             .unwrap();
-        self.answer(request).await
+        self.respond(request).await
     }
 
-    pub(crate) async fn answer(&self, request: Request<Body>) -> Response {
-        self.service.answer(request).await
+    pub(crate) async fn respond(&self, request: Request<Body>) -> Response {
+        self.service.respond(request).await
     }
 
-    pub(crate) async fn send(&self, method: &str, path: &str, body: impl Into<Body>) -> Answer {
+    pub(crate) async fn send(&self, method: &str, path: &str, body: impl Into<Body>) -> Reply {
         let response = self.open(method, path, body.into()).await;
         let (parts, body) = response.into_parts();
         let bytes = body.collect().await.unwrap().to_bytes();
-        let answer = Answer {
+        let reply = Reply {
             status: parts.status,
             headers: parts.headers,
             text: String::from_utf8_lossy(&bytes).into_owned(),
             bytes,
         };
-        described::compare(method, path, answer.status, &answer.text);
-        answer
+        described::compare(method, path, reply.status, &reply.text);
+        reply
     }
 
-    pub(crate) async fn get(&self, path: &str) -> Answer {
+    pub(crate) async fn get(&self, path: &str) -> Reply {
         self.send("GET", path, Body::empty()).await
     }
 
-    pub(crate) async fn post(&self, path: &str, body: &Value) -> Answer {
+    pub(crate) async fn post(&self, path: &str, body: &Value) -> Reply {
         self.send("POST", path, body.to_string()).await
     }
 
@@ -139,35 +140,40 @@ impl Client {
             None => String::new(),
         };
         let place = format!("{number}: {} {path}", exchange.method);
-        let answer = self.send(&exchange.method, &path, body).await;
+        let response = self.send(&exchange.method, &path, body).await;
         assert_eq!(
-            answer.status.as_u16(),
+            response.status.as_u16(),
             exchange.status,
             "{place}: {}",
-            answer.text
+            response.text
         );
-        match exchange.answer {
+        match exchange.response {
             // The transport omits the body of a HEAD response.
             _ if exchange.method == "HEAD" => {}
-            None => assert_eq!(answer.text, "", "{place}"),
+            None => assert_eq!(response.text, "", "{place}"),
             Some(stock) if stock.get("$hex").is_some() => {
-                assert_eq!(*answer.bytes, *frames(&stock), "{place}: {}", answer.text);
+                assert_eq!(
+                    *response.bytes,
+                    *frames(&stock),
+                    "{place}: {}",
+                    response.text
+                );
             }
-            Some(Value::String(text)) if answer.text.starts_with('"') => {
-                let ours: String = serde_json::from_str(&answer.text).unwrap();
+            Some(Value::String(text)) if response.text.starts_with('"') => {
+                let ours: String = serde_json::from_str(&response.text).unwrap();
                 self.ids.insert(text, ours);
             }
-            Some(Value::String(text)) => assert_eq!(answer.text, text, "{place}"),
+            Some(Value::String(text)) => assert_eq!(response.text, text, "{place}"),
             Some(stock) => {
-                let mut answer = answer.json();
+                let mut response = response.json();
                 // An engine also lists its local networks, so the recordings keep only cluster
                 // networks.
-                if let Some(list) = answer.as_array_mut()
+                if let Some(list) = response.as_array_mut()
                     && path.contains("/networks")
                 {
                     list.retain(|network| network["Scope"] == "swarm");
                 }
-                self.compare(&place, "", &stock, &answer);
+                self.compare(&place, "", &stock, &response);
             }
         }
     }
@@ -338,8 +344,8 @@ impl Client {
 }
 
 /// Decodes a binary response that was recorded in hex.
-pub(super) fn frames(answer: &Value) -> Vec<u8> {
-    let digits = answer["$hex"].as_str().unwrap();
+pub(super) fn frames(response: &Value) -> Vec<u8> {
+    let digits = response["$hex"].as_str().unwrap();
     (0..digits.len())
         .step_by(2)
         .map(|at| u8::from_str_radix(&digits[at..at + 2], 16).unwrap())

@@ -2,7 +2,7 @@
 //!
 //! `tests/data/transcripts` contains every recorded exchange between the Docker CLI and Docker
 //! Engine 20.10, in order, one JSON object per line. Repeated polls with identical responses are
-//! kept only once. Besides `method`, `path`, `status`, `body`, and `answer`, a line can have these
+//! kept only once. Besides `method`, `path`, `status`, `body`, and `response`, a line can have these
 //! keys:
 //!
 //! | Key | Meaning |
@@ -96,12 +96,12 @@ impl Recorded {
     /// Returns the objects of this kind in a complete response, which is one object or a list.
     fn shown(&self, kind: &str) -> Vec<&Value> {
         let route = self.route().trim_start_matches('/');
-        let Some(answer) = self.exchange.answer.as_ref().filter(|_| self.is_read()) else {
+        let Some(response) = self.exchange.response.as_ref().filter(|_| self.is_read()) else {
             return Vec::new();
         };
         match route.split_once('/') {
-            None if route == kind => answer.as_array().into_iter().flatten().collect(),
-            Some((of, id)) if of == kind && !id.contains('/') => vec![answer],
+            None if route == kind => response.as_array().into_iter().flatten().collect(),
+            Some((of, id)) if of == kind && !id.contains('/') => vec![response],
             _ => Vec::new(),
         }
     }
@@ -219,10 +219,10 @@ impl Player {
         let stands = lines[0].stands.as_ref();
         let stands = stands.and_then(|swarm| swarm.get("Cluster"));
         let told = shown().find_map(|line| {
-            let answer = line.exchange.answer.as_ref()?;
+            let response = line.exchange.response.as_ref()?;
             match line.route() {
-                "/swarm" => Some(answer),
-                "/info" => answer["Swarm"].get("Cluster"),
+                "/swarm" => Some(response),
+                "/info" => response["Swarm"].get("Cluster"),
                 _ => None,
             }
         });
@@ -236,7 +236,7 @@ impl Player {
         let client = Client::of(&cluster);
         if !begins_inactive {
             let node_id = shown().find_map(|line| match line.route() {
-                "/info" => line.exchange.answer.as_ref()?["Swarm"]["NodeID"].as_str(),
+                "/info" => line.exchange.response.as_ref()?["Swarm"]["NodeID"].as_str(),
                 _ => None,
             });
             world::named(&cluster, node_id.unwrap_or("first"));
@@ -247,10 +247,10 @@ impl Player {
                 assert_eq!(set.status, 200, "{}", set.text);
             }
             give_objects(&cluster, lines);
-            let answers = lines
+            let responses = lines
                 .iter()
-                .filter_map(|line| line.exchange.answer.as_ref());
-            world::ingress(&cluster, answers);
+                .filter_map(|line| line.exchange.response.as_ref());
+            world::ingress(&cluster, responses);
         }
         let stands = BTreeMap::from([(1, cluster.local())]);
         let mut others = cluster.local();
@@ -277,12 +277,12 @@ impl Player {
         if let Some(ours) = &recorded.ours {
             assert!(recorded.why.is_some(), "a difference has a reason");
             exchange.status = ours["status"].as_u64().unwrap().try_into().unwrap();
-            exchange.answer = ours.get("answer").cloned();
+            exchange.response = ours.get("answer").cloned();
         }
         let place = format!("exchange {number} of node {}", recorded.node);
-        let answered = self.client.exchange(&place, exchange);
-        let answered = tokio::time::timeout(REPLY_TIMEOUT, answered).await;
-        answered.unwrap_or_else(|_| panic!("{place} has no end"));
+        let responded = self.client.exchange(&place, exchange);
+        let responded = tokio::time::timeout(REPLY_TIMEOUT, responded).await;
+        responded.unwrap_or_else(|_| panic!("{place} has no end"));
         self.cluster.accept();
         if recorded.moves() {
             self.stands.insert(recorded.node, self.cluster.local());
@@ -296,13 +296,13 @@ impl Player {
         if let Some(containers) = &recorded.attached {
             world::attached(&self.cluster, containers);
         }
-        let Some(answer) = &recorded.exchange.answer else {
+        let Some(response) = &recorded.exchange.response else {
             return;
         };
         let shown = recorded
             .ours
             .as_ref()
-            .map_or(answer, |ours| &ours["answer"]);
+            .map_or(response, |ours| &ours["answer"]);
         let message = shown["message"].as_str().unwrap_or_default();
         if message.contains("The swarm does not have a leader") {
             self.cluster.refuse(|| ClusterError::NoLeader);
@@ -310,20 +310,20 @@ impl Player {
         if !recorded.is_read() {
             return;
         }
-        let mut answer = answer.clone();
-        self.client.translate(&mut answer);
+        let mut response = response.clone();
+        self.client.translate(&mut response);
         let route = recorded.route();
         let is_filtered = recorded.exchange.path.contains("filters=");
         match route.split('/').nth(1).unwrap_or_default() {
-            "info" => self.bring_info(&answer["Swarm"]),
+            "info" => self.bring_info(&response["Swarm"]),
             "nodes" => {
-                let is_whole = answer.is_array() && !is_filtered;
-                world::nodes(&self.cluster, &answer, is_whole, self.promotes);
+                let is_whole = response.is_array() && !is_filtered;
+                world::nodes(&self.cluster, &response, is_whole, self.promotes);
             }
-            _ if route.ends_with("/logs") => self.cluster.set_log(log_lines(&answer, recorded)),
-            "tasks" => world::tasks(&self.cluster, &answer),
-            "services" => world::progress(&self.cluster, &answer),
-            "swarm" => world::rotation(&self.cluster, &answer["RootRotationInProgress"]),
+            _ if route.ends_with("/logs") => self.cluster.set_log(log_lines(&response, recorded)),
+            "tasks" => world::tasks(&self.cluster, &response),
+            "services" => world::progress(&self.cluster, &response),
+            "swarm" => world::rotation(&self.cluster, &response["RootRotationInProgress"]),
             _ => {}
         }
     }
@@ -346,7 +346,7 @@ impl Player {
         } else if let Some(told) =
             told.filter(|line| line.elsewhere.is_none() && line.route() == "/info")
         {
-            let mut swarm = told.exchange.answer.as_ref().unwrap()["Swarm"].clone();
+            let mut swarm = told.exchange.response.as_ref().unwrap()["Swarm"].clone();
             self.client.translate(&mut swarm);
             self.stands.insert(node, world::local(&swarm));
         }
@@ -369,8 +369,8 @@ fn give_objects(cluster: &FakeCluster, lines: &[Recorded]) {
     let made = |kind: &str, id: &Value| {
         let route = format!("/{kind}/create");
         lines.iter().any(|line| {
-            let answer = line.exchange.answer.as_ref();
-            line.route() == route && answer.is_some_and(|answer| answer["ID"] == *id)
+            let response = line.exchange.response.as_ref();
+            line.route() == route && response.is_some_and(|response| response["ID"] == *id)
         })
     };
     for kind in KINDS {
@@ -388,7 +388,7 @@ fn give_objects(cluster: &FakeCluster, lines: &[Recorded]) {
     ] {
         let mut used = Vec::new();
         for line in lines {
-            let bodies = [&line.exchange.body, &line.exchange.answer];
+            let bodies = [&line.exchange.body, &line.exchange.response];
             bodies
                 .into_iter()
                 .flatten()
@@ -431,8 +431,8 @@ fn references<'a>(value: &'a Value, list: &str, found: &mut Vec<&'a Value>) {
 }
 
 /// Parses the log lines from the recorded frames.
-fn log_lines(answer: &Value, recorded: &Recorded) -> Vec<LogLine> {
-    let bytes = super::replay::frames(answer);
+fn log_lines(response: &Value, recorded: &Recorded) -> Vec<LogLine> {
+    let bytes = super::replay::frames(response);
     let has = |flag: &str| recorded.exchange.path.contains(flag);
     let mut lines = Vec::new();
     let mut rest = &bytes[..];

@@ -21,9 +21,12 @@ async fn a_connection_serves_many_requests_of_a_known_user() {
             "POST /v1.44/secrets/create HTTP/1.1\r\nHost: api.moby.localhost\r\nContent-Type: application/json\r\nContent-Length: {}\r\n\r\n{body}",
             body.len()
         );
-        let answer = exchange(&mut stream, &request).await;
-        assert!(answer.starts_with("HTTP/1.1 201 Created\r\n"), "{answer}");
-        assert!(answer.contains("api-version: 1.55\r\n"), "{answer}");
+        let response = exchange(&mut stream, &request).await;
+        assert!(
+            response.starts_with("HTTP/1.1 201 Created\r\n"),
+            "{response}"
+        );
+        assert!(response.contains("api-version: 1.55\r\n"), "{response}");
     }
     let uid = stream.peer_cred().unwrap().uid();
     let who = cluster.actors().pop().unwrap().who;
@@ -78,17 +81,17 @@ async fn a_stalled_body_times_out() {
         }
     });
     for stream in &mut idle {
-        let answer = exchange(stream, "").await;
-        assert!(answer.starts_with("HTTP/1.1 408"), "{answer}");
+        let response = exchange(stream, "").await;
+        assert!(response.starts_with("HTTP/1.1 408"), "{response}");
         assert!(
-            answer.contains("timed out waiting for the request body"),
-            "{answer}"
+            response.contains("timed out waiting for the request body"),
+            "{response}"
         );
     }
     let mut late = server.connect().await;
     let body = format!("{{\"Name\":\"s\",\"Data\":\"{}\"}}", "eA==".repeat(25_000));
-    let answer = exchange(&mut late, &(head(body.len()) + &body)).await;
-    assert!(!answer.starts_with("HTTP/1.1 408"), "{answer}");
+    let response = exchange(&mut late, &(head(body.len()) + &body)).await;
+    assert!(!response.starts_with("HTTP/1.1 408"), "{response}");
     drip.await.unwrap();
     server.stop().await;
 }
@@ -128,15 +131,15 @@ async fn input_that_is_not_http_is_refused() {
     let cluster = FakeCluster::manager().await;
     let server = Running::start("garbage", &cluster);
     let mut stream = server.connect().await;
-    let answer = exchange(&mut stream, "\u{16}\u{3}\u{1} garbage\r\n\r\n").await;
-    assert!(answer.starts_with("HTTP/1.1 400"), "{answer}");
+    let response = exchange(&mut stream, "\u{16}\u{3}\u{1} garbage\r\n\r\n").await;
+    assert!(response.starts_with("HTTP/1.1 400"), "{response}");
     let mut stream = server.connect().await;
     let long = format!("GET /{} HTTP/1.1\r\n", "a".repeat(300_000));
     // The server may close the connection before everything is written.
     let _ = stream.write_all(long.as_bytes()).await;
-    let mut answer = Vec::new();
-    let _ = stream.read_to_end(&mut answer).await;
-    assert!(answer.starts_with(b"HTTP/1.1 4"));
+    let mut response = Vec::new();
+    let _ = stream.read_to_end(&mut response).await;
+    assert!(response.starts_with(b"HTTP/1.1 4"));
     server.stop().await;
 }
 
@@ -148,9 +151,9 @@ async fn an_unescaped_query_is_answered_and_then_the_connection_is_closed() {
     let request = "GET /networks?filters={\"name\":[\"<x>\"]} HTTP/1.1\r\nHost: x\r\n\r\n";
     for _ in 0..2 {
         let mut stream = server.connect().await;
-        let answer = exchange(&mut stream, request).await;
-        assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
-        assert!(answer.contains("connection: close\r\n"), "{answer}");
+        let response = exchange(&mut stream, request).await;
+        assert!(response.starts_with("HTTP/1.1 200"), "{response}");
+        assert!(response.contains("connection: close\r\n"), "{response}");
         assert_eq!(stream.read(&mut [0; 16]).await.unwrap(), 0);
     }
     server.stop().await;
@@ -168,8 +171,8 @@ async fn a_refused_upload_does_not_break_the_connection() {
         stream.write_all(head.as_bytes()).await.unwrap();
         // The client doesn't read anything until it has written the entire body.
         stream.write_all(&vec![b'x'; length]).await.unwrap();
-        let answer = exchange(&mut stream, "").await;
-        assert!(answer.starts_with("HTTP/1.1 501"), "{answer}");
+        let response = exchange(&mut stream, "").await;
+        assert!(response.starts_with("HTTP/1.1 501"), "{response}");
     }
     let ping = exchange(&mut stream, "GET /_ping HTTP/1.1\r\nHost: x\r\n\r\n").await;
     assert!(ping.ends_with("\r\nOK"), "{ping}");
@@ -182,16 +185,16 @@ async fn an_endless_upload_is_answered_at_once_and_then_closed() {
     let begun = tokio::time::Instant::now();
     let mut stream = server.connect().await;
     let chunked = format!("{REFUSED}Transfer-Encoding: chunked\r\n\r\n1\r\nx\r\n");
-    let answer = exchange(&mut stream, &chunked).await;
-    assert!(answer.starts_with("HTTP/1.1 501"), "{answer}");
+    let response = exchange(&mut stream, &chunked).await;
+    assert!(response.starts_with("HTTP/1.1 501"), "{response}");
     assert!(begun.elapsed() < Duration::from_secs(1));
     assert_eq!(stream.read(&mut [0; 16]).await.unwrap(), 0);
     assert!(begun.elapsed() < Duration::from_secs(10));
     // A client that waits for `100 Continue` isn't prompted for a body that won't be read.
     let mut stream = server.connect().await;
     let awaited = format!("{REFUSED}Expect: 100-continue\r\nContent-Length: 9\r\n\r\n");
-    let answer = exchange(&mut stream, &awaited).await;
-    assert!(answer.starts_with("HTTP/1.1 501"), "{answer}");
+    let response = exchange(&mut stream, &awaited).await;
+    assert!(response.starts_with("HTTP/1.1 501"), "{response}");
     server.stop().await;
 }
 
@@ -215,10 +218,10 @@ async fn a_half_closed_client_is_answered() {
         let mut stream = server.connect().await;
         stream.write_all(request.as_bytes()).await.unwrap();
         stream.shutdown().await.unwrap();
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).await.unwrap();
-        assert!(answer.starts_with(status), "{answer}");
-        assert!(answer.ends_with(end), "{answer}");
+        let mut response = String::new();
+        stream.read_to_string(&mut response).await.unwrap();
+        assert!(response.starts_with(status), "{response}");
+        assert!(response.ends_with(end), "{response}");
     }
     server.stop().await;
 }

@@ -156,7 +156,7 @@ async fn create(
     scrub_stack();
     let (header, key, salt) = sealed?;
     let (sender, parts) = mpsc::channel(MAX_QUEUED_CHUNKS);
-    let mut answer = BackupBodyWriter {
+    let mut reply = BackupBodyWriter {
         sender,
         is_whole: false,
         resumed_at: Instant::now(),
@@ -164,8 +164,8 @@ async fn create(
     let writing = move || {
         // On Linux, this affects only the calling thread. A failure is harmless.
         let _ = rustix::process::setpriority_process(None, BACKUP_NICE);
-        let written = answer.write_all(&header).and_then(|()| {
-            let mut sealing = SealWriter::new(answer, &key, salt)?;
+        let written = reply.write_all(&header).and_then(|()| {
+            let mut sealing = SealWriter::new(reply, &key, salt)?;
             write_backup(&mut sealing, &source.head, &source.state)?;
             sealing.finish()?.is_whole = true;
             Ok(())
@@ -333,7 +333,7 @@ pub(super) async fn start_cluster(
     request: RestoreRequest,
 ) -> Result<Response, Problem> {
     let restored = api.node.restore(request).await.map_err(ApiError::from)?;
-    let answer = Restored {
+    let response = Restored {
         node_id: restored.node_id,
         backup_at: restored.backup_at.map(time_text),
         former_managers: restored.former_managers,
@@ -345,7 +345,7 @@ pub(super) async fn start_cluster(
         new_address: restored.new_address,
         changes: restored.changes,
     };
-    Ok(respond::json(StatusCode::OK, &answer)?)
+    Ok(respond::json(StatusCode::OK, &response)?)
 }
 
 #[cfg(test)]
@@ -360,8 +360,12 @@ mod tests {
         let words = ["waxseal/argon2id", "AQEBAQEBAQEBAQEBAQEBAQ", "65536", "3"];
         let recipient = json!({"words": words, "key": "09".repeat(32)});
         let body = json!({"recipients": vec![recipient; 20]});
-        let answer = client.post("/waxseal/v1/backup", &body).await;
-        assert_eq!(answer.status, 400);
-        assert!(answer.text.contains("20 passphrases"), "{}", answer.text);
+        let response = client.post("/waxseal/v1/backup", &body).await;
+        assert_eq!(response.status, 400);
+        assert!(
+            response.text.contains("20 passphrases"),
+            "{}",
+            response.text
+        );
     }
 }

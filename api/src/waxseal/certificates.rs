@@ -182,8 +182,8 @@ async fn revoke(
         .await?;
     // 3. Describe the consequences.
     let now = api.node.now().unix_timestamp();
-    let answer = api.read(move |state| revocation(state, &op, now)).await?;
-    Ok(respond::ok(&answer)?)
+    let response = api.read(move |state| revocation(state, &op, now)).await?;
+    Ok(respond::ok(&response)?)
 }
 
 fn revocation(state: &ClusterState, op: &RevokeCertificates, now: i64) -> Revocation {

@@ -394,9 +394,9 @@ mod tests {
                 .body(Full::from(body.to_string())),
         };
         let service = Server::new(Arc::clone(cluster).into()).service(Some(0));
-        let answer = service.answer(request.unwrap()).await;
-        let status = answer.status().as_u16();
-        let body = answer.into_body().collect().await.unwrap().to_bytes();
+        let response = service.respond(request.unwrap()).await;
+        let status = response.status().as_u16();
+        let body = response.into_body().collect().await.unwrap().to_bytes();
         (status, serde_json::from_slice(&body).unwrap_or_default())
     }
 
@@ -494,9 +494,9 @@ mod tests {
         // The Engine API shows it too.
         let request = Request::get(format!("/nodes/{id}")).body(Full::<Bytes>::default());
         let service = Server::new(Arc::clone(&cluster).into()).service(Some(0));
-        let answer = service.answer(request.unwrap()).await.into_body();
+        let response = service.respond(request.unwrap()).await.into_body();
         let node: Value =
-            serde_json::from_slice(&answer.collect().await.unwrap().to_bytes()).unwrap();
+            serde_json::from_slice(&response.collect().await.unwrap().to_bytes()).unwrap();
         let message = node["Status"]["Message"].as_str().unwrap();
         assert!(message.contains("waxseal node approve"), "{message}");
     }

@@ -146,7 +146,7 @@ mod tests {
             .body(Full::<Bytes>::default())
             .unwrap();
         let service = Server::new(std::sync::Arc::clone(cluster).into()).service(Some(0));
-        service.answer(request).await.status()
+        service.respond(request).await.status()
     }
 
     async fn certify(cluster: &FakeCluster, id: &str) {

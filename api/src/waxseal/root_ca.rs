@@ -415,11 +415,11 @@ mod tests {
             json!({"cert": "x", "key": "y"}),
             json!({"colour": "red"}),
         ] {
-            let answer = client.post("/waxseal/v1/ca/rotate", &body).await;
-            assert_eq!(answer.status, 400, "{body}");
+            let response = client.post("/waxseal/v1/ca/rotate", &body).await;
+            assert_eq!(response.status, 400, "{body}");
         }
-        let answer = client.post("/waxseal/v1/ca/abort", &json!({})).await;
-        assert_eq!(answer.status, 400);
+        let response = client.post("/waxseal/v1/ca/abort", &json!({})).await;
+        assert_eq!(response.status, 400);
     }
 
     #[tokio::test]
@@ -436,8 +436,8 @@ mod tests {
         );
 
         let rotate = async |body: Value| {
-            let answer = client.post("/waxseal/v1/ca/rotate", &body).await;
-            assert_eq!(answer.status, 202, "{}", answer.text);
+            let response = client.post("/waxseal/v1/ca/rotate", &body).await;
+            assert_eq!(response.status, 202, "{}", response.text);
         };
         rotate(json!({"pace": 5})).await;
         let during = status().await;
@@ -458,8 +458,8 @@ mod tests {
         assert_eq!(changed["laggards"], "quarantine");
         assert_eq!(changed["target_digest"], during["target_digest"]);
 
-        let answer = client.post("/waxseal/v1/ca/abort", &json!({})).await;
-        assert_eq!(answer.status, 202);
+        let response = client.post("/waxseal/v1/ca/abort", &json!({})).await;
+        assert_eq!(response.status, 202);
         assert_eq!(status().await["rotating"], false);
     }
 

@@ -157,8 +157,8 @@ pub enum ReadStatus {
 }
 
 impl ReadStatus {
-    /// Returns the answer to whether the task has read the version.
-    pub fn answer(self) -> &'static str {
+    /// Returns the word that tables show for whether the task has read the version.
+    pub fn label(self) -> &'static str {
         match self {
             ReadStatus::Read => "yes",
             ReadStatus::Unread => "no",

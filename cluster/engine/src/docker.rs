@@ -504,7 +504,7 @@ impl DockerSocket {
             Err(DockerError::Refused { message })
         };
         match timeout(limit, exchange).await {
-            Ok(answer) => answer,
+            Ok(reply) => reply,
             Err(_) => Err(self.unreachable(&"the request timed out")),
         }
     }
@@ -542,7 +542,7 @@ mod tests {
     use super::*;
 
     /// Starts a fake engine that sends one fixed response.
-    async fn answering(answer: &'static str) -> (tempfile::TempDir, DockerSocket) {
+    async fn responding(response: &'static str) -> (tempfile::TempDir, DockerSocket) {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("s");
         let listener = UnixListener::bind(&path).unwrap();
@@ -550,7 +550,7 @@ mod tests {
             let (mut stream, _) = listener.accept().await.unwrap();
             let mut request = vec![0; 4096];
             let _ = stream.read(&mut request).await.unwrap();
-            stream.write_all(answer.as_bytes()).await.unwrap();
+            stream.write_all(response.as_bytes()).await.unwrap();
         });
         (dir, DockerSocket::new(&path))
     }
@@ -560,7 +560,7 @@ mod tests {
         let gone = DockerSocket::new(Path::new("/nowhere/docker.sock"));
         let error = gone.info().await.unwrap_err().to_string();
         assert!(error.contains("/nowhere/docker.sock"), "{error}");
-        let (_dir, docker) = answering(
+        let (_dir, docker) = responding(
             "HTTP/1.1 503 Service Unavailable\r\nContent-Length: 21\r\n\r\n{\"message\":\"in swarm\"}",
         )
         .await;
@@ -597,8 +597,8 @@ mod tests {
                     .to_string(),
                 };
                 let length = body.len();
-                let answer = format!("HTTP/1.1 200 OK\r\nContent-Length: {length}\r\n\r\n{body}");
-                stream.write_all(answer.as_bytes()).await.unwrap();
+                let response = format!("HTTP/1.1 200 OK\r\nContent-Length: {length}\r\n\r\n{body}");
+                stream.write_all(response.as_bytes()).await.unwrap();
             }
         });
         (dir, DockerSocket::new(&path))
@@ -644,7 +644,7 @@ mod tests {
 
     #[tokio::test]
     async fn an_engine_without_swarm_fields_is_read() {
-        let (_dir, docker) = answering(
+        let (_dir, docker) = responding(
             "HTTP/1.1 200 OK\r\nContent-Length: 43\r\n\r\n{\"ID\":\"x\",\"Swarm\":{\"RemoteManagers\":null} }",
         )
         .await;

@@ -238,16 +238,16 @@ mod tests {
 
     use super::*;
 
-    /// Returns lookups and a count of their attempts. `answer` gets the number of earlier attempts,
+    /// Returns lookups and a count of their attempts. `response` gets the number of earlier attempts,
     /// and returns `None` if the registry hangs.
     fn images(
-        answer: fn(usize) -> Option<ImageChecks<ImageError>>,
+        response: fn(usize) -> Option<ImageChecks<ImageError>>,
     ) -> (Arc<Images>, Arc<AtomicUsize>) {
         let attempts = Arc::new(AtomicUsize::new(0));
         let counter = Arc::clone(&attempts);
         let reader: ImageReader =
             Arc::new(
-                move |_, _| match answer(counter.fetch_add(1, Ordering::SeqCst)) {
+                move |_, _| match response(counter.fetch_add(1, Ordering::SeqCst)) {
                     Some(checks) => Box::pin(async { checks }),
                     None => Box::pin(std::future::pending()),
                 },
@@ -316,8 +316,8 @@ mod tests {
                 3,
             ),
         ];
-        for (answer, expected, expected_attempts) in cases {
-            let (images, attempts) = images(answer);
+        for (response, expected, expected_attempts) in cases {
+            let (images, attempts) = images(response);
             assert_eq!(ask(&images, "a", "", "app"), None);
             images.has_result.notified().await;
             assert_eq!(

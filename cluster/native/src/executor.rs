@@ -31,7 +31,7 @@ use crate::types::{HostReport, NativeConfig, OrphanPolicy, TaskLaunch};
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Maximum size of a shim's response, in bytes.
-const MAX_ANSWER_BYTES: u64 = 64 << 10;
+const MAX_RESPONSE_BYTES: u64 = 64 << 10;
 
 /// Timeout for a shim to re-create its deleted state files.
 const RESTORE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -265,11 +265,11 @@ impl NativeExecutor {
             let _ = shim.kill().await;
             return Err(LaunchError::io("create the task's cgroup", error));
         }
-        let answer = match timeout(START_TIMEOUT, send_launch(&mut shim, &launch, task)).await {
-            Ok(answer) => answer,
+        let response = match timeout(START_TIMEOUT, send_launch(&mut shim, &launch, task)).await {
+            Ok(response) => response,
             Err(timed_out) => Err(timed_out.into()),
         };
-        let fault = match answer {
+        let fault = match response {
             Ok(LaunchResponse::Started) => {
                 match self.connect_started(&launch.task_id, dirs).await {
                     Ok(task) => {
@@ -526,7 +526,7 @@ async fn send_launch(
         input.flush().await
     };
     let sent = sent.await;
-    let mut lines = BufReader::new(output.take(MAX_ANSWER_BYTES)).lines();
+    let mut lines = BufReader::new(output.take(MAX_RESPONSE_BYTES)).lines();
     let mut line = lines.next_line().await?.unwrap_or_default();
     if let Ok(LaunchResponse::Armed { pid }) = serde_json::from_str(&line) {
         if let (Some(reads), Ok(process)) = (task.reads.clone(), RunningProcess::open(pid)) {

@@ -183,11 +183,11 @@ impl ShimTask {
 
     /// Sends a request. Also succeeds if the task has already exited.
     async fn send(&self, what: Request) -> io::Result<()> {
-        let answered = async {
+        let responded = async {
             let mut stream = self.connect_or_restore().await?;
             timeout(REPLY_TIMEOUT, request(&mut stream, &what)).await?
         };
-        match answered.await {
+        match responded.await {
             Ok(Reply::Stopping | Reply::Ended(_)) => Ok(()),
             Ok(_) => Err(ErrorKind::InvalidData.into()),
             // The task has exited, or is exiting and its shim no longer responds.

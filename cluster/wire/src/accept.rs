@@ -390,7 +390,7 @@ impl Server {
         };
         let service = hyper::service::service_fn(move |request| {
             // The box is freed when the response begins.
-            Box::pin(service.clone().answer(request))
+            Box::pin(service.clone().respond(request))
         });
         // Streams run in their own tasks, which end with the connection.
         let streams = StreamTasks {

@@ -129,7 +129,7 @@ fn set_attributes(mount: BorrowedFd<'_>, set: u64, clear: u64, recursive: bool) 
     }
     // SAFETY: the path is a NUL-terminated literal, the attributes outlive the call, and their size
     // is passed with them.
-    let answer = unsafe {
+    let response = unsafe {
         libc::syscall(
             libc::SYS_mount_setattr,
             mount.as_raw_fd(),
@@ -139,7 +139,7 @@ fn set_attributes(mount: BorrowedFd<'_>, set: u64, clear: u64, recursive: bool) 
             size_of::<libc::mount_attr>(),
         )
     };
-    if answer == 0 {
+    if response == 0 {
         Ok(())
     } else {
         Err(io::Error::last_os_error())

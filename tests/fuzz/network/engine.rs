@@ -123,7 +123,7 @@ impl World {
                 parts.next().unwrap_or_default(),
             )));
         self.runtime.block_on(async {
-            let response = timeout(RESPONSE_TIMEOUT, self.service.answer(request.ok()?));
+            let response = timeout(RESPONSE_TIMEOUT, self.service.respond(request.ok()?));
             let (head, mut body) = response.await.ok()?.into_parts();
             let mut bytes = Vec::new();
             let _ended = timeout(RESPONSE_TIMEOUT, async {
@@ -228,7 +228,7 @@ pub(super) fn assert_no_secrets(request: &[u8], response: &[u8]) {
     }
 }
 
-fn judge(cluster: &InMemory, start: &State, status: StatusCode, answer: &[u8]) {
+fn judge(cluster: &InMemory, start: &State, status: StatusCode, response: &[u8]) {
     let after = cluster.state();
     let is_unchanged = after.snapshot() == start.snapshot();
     if !status.is_success() {
@@ -237,8 +237,8 @@ fn judge(cluster: &InMemory, start: &State, status: StatusCode, answer: &[u8]) {
             "what was refused with {status} changed the state"
         );
         // An error is a single JSON object, or plain text for clients that are too old.
-        let text = String::from_utf8_lossy(answer);
-        let is_error = serde_json::from_slice::<serde_json::Value>(answer)
+        let text = String::from_utf8_lossy(response);
+        let is_error = serde_json::from_slice::<serde_json::Value>(response)
             .is_ok_and(|json| json["message"].is_string() || json["title"].is_string());
         assert!(
             is_error || text.contains("is too old"),

@@ -83,7 +83,7 @@ static WORLD: LazyLock<World> = LazyLock::new(|| {
     }
 });
 
-fn answer(pem: &str) -> Vec<u8> {
+fn respond(pem: &str) -> Vec<u8> {
     let body = serde_json::json!({
         "success": true, "result": {"certificate": pem}, "errors": [], "messages": [],
     });
@@ -91,7 +91,7 @@ fn answer(pem: &str) -> Vec<u8> {
 }
 
 fn seeds() -> Vec<Vec<u8>> {
-    vec![answer(&WORLD.leaf_pem), answer(&WORLD.cross_pem)]
+    vec![respond(&WORLD.leaf_pem), respond(&WORLD.cross_pem)]
 }
 
 /// Checks that only the requested leaf and the requested root are ever accepted.

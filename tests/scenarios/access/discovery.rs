@@ -202,15 +202,15 @@ fn prometheus_targets(
     ];
     let prometheus = start(scene, swarm, "prometheus", &words)?;
     eventually("Prometheus finds its targets", SOON, || {
-        let answer = fetch(swarm, port, "/api/v1/targets")?;
-        let targets = answer["data"]["droppedTargets"].as_array();
+        let response = fetch(swarm, port, "/api/v1/targets")?;
+        let targets = response["data"]["droppedTargets"].as_array();
         let targets = targets.context("no targets")?;
         let count = |job: &str| {
             let jobs = targets.iter().map(|it| &it["discoveredLabels"]["job"]);
             jobs.filter(|it| *it == job).count()
         };
         // A service without a virtual IP isn't a target.
-        ensure!(count("tasks") == 2 && count("nodes") == 1, "{answer}");
+        ensure!(count("tasks") == 2 && count("nodes") == 1, "{response}");
         Ok(targets.iter().map(Value::to_string).collect())
     })
     .with_context(|| prometheus.tail())

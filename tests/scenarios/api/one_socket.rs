@@ -142,12 +142,12 @@ fn exec_without_upgrade(api: &waxseal_tests::Engine) -> Result<String> {
         "POST /exec/{id}/start HTTP/1.1\r\nHost: d\r\nContent-Type: application/json\r\n\
          Content-Length: 2\r\n\r\n{{}}"
     )?;
-    let (mut reader, mut answer) = (BufReader::new(stream), String::new());
-    while reader.read_line(&mut answer)? > "\r\n".len() {}
+    let (mut reader, mut response) = (BufReader::new(stream), String::new());
+    while reader.read_line(&mut response)? > "\r\n".len() {}
     stream.write_all(b"input")?;
     stream.shutdown(Shutdown::Write)?;
-    reader.read_to_string(&mut answer)?;
-    Ok(answer)
+    reader.read_to_string(&mut response)?;
+    Ok(response)
 }
 
 /// Saves an image through both sockets, and compares the archives' files. Newer engines put the
@@ -209,9 +209,9 @@ fn facts(pair: &Pair) -> Result<()> {
     let (direct, through) = (info(&pair.engine.engine)?, info(&pair.front.engine)?);
     ensure!(direct == through, "{direct}\n{through}");
     let ping = |of: &waxseal_tests::Engine| {
-        let answer = of.call("GET", "/_ping", None)?.expect(200)?;
+        let response = of.call("GET", "/_ping", None)?.expect(200)?;
         let names = ["api-version", "builder-version", "ostype", "server"];
-        anyhow::Ok(names.map(|name| answer.headers.get(name).cloned()))
+        anyhow::Ok(names.map(|name| response.headers.get(name).cloned()))
     };
     let (direct, through) = (ping(&pair.engine.engine)?, ping(&pair.front.engine)?);
     ensure!(direct == through, "{direct:?} {through:?}");

@@ -281,11 +281,11 @@ fn stale_version(node: &Waxseal, id: &str) -> Result<()> {
         ),
     ] {
         let path = format!("/nodes/{id}/update?{query}");
-        let answer = node
+        let response = node
             .engine
             .call("POST", &path, Some(&object["Spec"]))?
             .expect(status)?;
-        ensure!(answer.message()? == text, "{}", answer.message()?);
+        ensure!(response.message()? == text, "{}", response.message()?);
     }
     Ok(())
 }

@@ -20,15 +20,15 @@ fn shipped(name: &str) -> Result<String> {
 
 fn query(swarm: &EngineSwarm, expression: &str) -> Result<Vec<Value>> {
     let encoded: String = expression.bytes().map(|it| format!("%{it:02x}")).collect();
-    let answer = fetch(
+    let response = fetch(
         swarm,
         PROMETHEUS_PORT,
         &format!("/api/v1/query?query={encoded}"),
     )?;
-    let series = answer["data"]["result"].as_array();
+    let series = response["data"]["result"].as_array();
     series
         .cloned()
-        .with_context(|| format!("{expression}: {answer}"))
+        .with_context(|| format!("{expression}: {response}"))
 }
 
 /// Waits until exactly these alerts are in a state, each as its name followed by any code.

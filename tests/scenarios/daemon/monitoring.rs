@@ -204,8 +204,8 @@ fn earlier_secrets(node: &Waxseal, address: Ipv4Addr) -> Result<()> {
 fn health(node: &Waxseal, status: u16, state: &str) -> Result<()> {
     // A manager that was just unlocked or created takes a moment to learn who the leader is.
     eventually("the node's health", LIMIT, || {
-        let answer = node.engine.call("GET", "/waxseal/v1/healthz", None)?;
-        let told = answer.expect(status)?.json()?;
+        let response = node.engine.call("GET", "/waxseal/v1/healthz", None)?;
+        let told = response.expect(status)?.json()?;
         ensure!(told["state"] == state, "{told}");
         Ok(())
     })
@@ -219,9 +219,9 @@ pub(crate) fn scrape(address: Ipv4Addr, path: &str) -> Result<String> {
         stream,
         "GET {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n"
     )?;
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer)?;
-    Ok(answer)
+    let mut response = String::new();
+    stream.read_to_string(&mut response)?;
+    Ok(response)
 }
 
 pub(crate) fn value(text: &str, name: &str) -> Result<f64> {

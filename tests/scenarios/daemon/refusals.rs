@@ -142,8 +142,8 @@ fn in_error(node: &mut Waxseal, file: &Path) -> Result<String> {
         .to_string_lossy()
         .into_owned();
     ensure!(error.contains(&name), "{error} does not name {name}");
-    let answer = node.engine.call("GET", "/secrets", None)?.expect(503)?;
-    ensure!(!answer.message()?.is_empty());
+    let response = node.engine.call("GET", "/secrets", None)?.expect(503)?;
+    ensure!(!response.message()?.is_empty());
     node.engine.call("GET", "/_ping", None)?.expect(200)?;
     node.stop()?;
     ensure!(fs::read(file)? == damaged, "the damaged file was changed");
@@ -301,7 +301,7 @@ fn full(scene: &Scene, disk: &Path) -> Result<()> {
         let name = format!("big{number}");
         let body = json!({"Name": name, "Data": data});
         match node.engine.call("POST", "/secrets/create", Some(&body)) {
-            Ok(answer) if answer.status == 201 => {
+            Ok(response) if response.status == 201 => {
                 made.push(name);
                 None
             }
@@ -420,21 +420,21 @@ fn paths(node: &Waxseal) -> Result<()> {
     ] {
         let body = json!({});
         let body = (method == "POST").then_some(&body);
-        let answer = node.engine.call(method, path, body)?;
-        let said = String::from_utf8_lossy(&answer.body).into_owned();
+        let response = node.engine.call(method, path, body)?;
+        let said = String::from_utf8_lossy(&response.body).into_owned();
         ensure!(
-            answer.status == status,
+            response.status == status,
             "{method} {path}: {} {said}",
-            answer.status
+            response.status
         );
         ensure!(said.contains(text), "{method} {path}: {said}");
         if !path.starts_with("/v1.11") {
             ensure!(
-                answer.headers["content-type"] == "application/json",
+                response.headers["content-type"] == "application/json",
                 "{path}: {:?}",
-                answer.headers
+                response.headers
             );
-            answer.message()?;
+            response.message()?;
         }
     }
     Ok(())
@@ -457,33 +457,33 @@ fn bodies(node: &Waxseal) -> Result<()> {
         &deep,
         "\u{0}",
     ] {
-        let answer = node
+        let response = node
             .engine
             .send_bytes("POST", path, body.as_bytes().to_vec())?;
-        ensure!(answer.status == 400, "{:.40}: {}", body, answer.status);
-        answer.message()?;
+        ensure!(response.status == 400, "{:.40}: {}", body, response.status);
+        response.message()?;
     }
-    let answer = node
+    let response = node
         .engine
         .send_bytes("POST", path, vec![0xff; 1000])?
         .expect(400)?;
-    answer.message()?;
+    response.message()?;
     let mut connection = node.engine.connect()?;
-    let answer = connection
+    let response = connection
         .send("POST", path, "text/plain", b"{}".to_vec())?
         .expect(400)?;
     ensure!(
-        answer.message()?.contains("Content-Type"),
+        response.message()?.contains("Content-Type"),
         "{}",
-        answer.message()?
+        response.message()?
     );
     // A body larger than any object is rejected before it is fully read, and none of it is kept.
     let head = format!("POST {path} HTTP/1.1\r\nHost: d\r\nContent-Type: application/json\r\n");
     let huge = format!("{head}Content-Length: {}\r\n\r\n", 1_u64 << 40);
     let mut bytes = huge.into_bytes();
     bytes.extend(vec![b' '; 8 << 20]);
-    let answer = raw_exchange(node.engine.socket(), &bytes, SOON)?;
-    let said = String::from_utf8_lossy(&answer).into_owned();
+    let response = raw_exchange(node.engine.socket(), &bytes, SOON)?;
+    let said = String::from_utf8_lossy(&response).into_owned();
     ensure!(said.starts_with("HTTP/1.1 4"), "{said}");
     Ok(())
 }
@@ -502,10 +502,10 @@ fn raw(node: &Waxseal) -> Result<()> {
         long.as_bytes(),
         headers.as_bytes(),
     ] {
-        let answer = raw_exchange(node.engine.socket(), bytes, SOON)?;
-        let said = String::from_utf8_lossy(&answer).into_owned();
+        let response = raw_exchange(node.engine.socket(), bytes, SOON)?;
+        let said = String::from_utf8_lossy(&response).into_owned();
         ensure!(
-            answer.is_empty() || said.starts_with("HTTP/1.1 4"),
+            response.is_empty() || said.starts_with("HTTP/1.1 4"),
             "{said}"
         );
     }

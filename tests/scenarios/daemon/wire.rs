@@ -198,9 +198,9 @@ async fn call(
         let code = field(&head.headers).or_else(|| body.trailers().and_then(field));
         anyhow::Ok((head.status.as_u16(), code))
     };
-    let answer = timeout(CLOSED, exchange).await.context("no answer")?;
+    let response = timeout(CLOSED, exchange).await.context("no answer")?;
     driver.abort();
-    answer
+    response
 }
 
 async fn bytes_instead_of_grpc(manager: &Waxseal) -> Result<()> {
@@ -239,7 +239,7 @@ async fn bytes_instead_of_grpc(manager: &Waxseal) -> Result<()> {
     ] {
         let short = &body[..body.len().min(16)];
         let (status, code) = match call(manager, path, grpc, body.clone()).await {
-            Ok(answer) => answer,
+            Ok(response) => response,
             // A dropped connection also counts as a rejection.
             Err(_) => continue,
         };
@@ -323,11 +323,11 @@ fn refusals(runtime: &Runtime, manager: &Waxseal, token: &str) -> Result<()> {
     runtime.block_on(async {
         let channel = channel(manager).await?;
         for csr in [&b""[..], b"not PEM", &certificate, &vec![b'A'; 1 << 20]] {
-            let answer = channel
+            let response = channel
                 .node_ca()
                 .issue_node_certificate(request(token, csr))
                 .await;
-            let code = answer.err().map(|status| status.code());
+            let code = response.err().map(|status| status.code());
             // The largest request exceeds this call's message size limit.
             let too_large = csr.len() == 1 << 20 && code == Some(Code::OutOfRange);
             ensure!(too_large || code == Some(Code::InvalidArgument), "{code:?}");
@@ -337,8 +337,11 @@ fn refusals(runtime: &Runtime, manager: &Waxseal, token: &str) -> Result<()> {
             let request = NodeCertificateStatusRequest {
                 node_id: id.to_owned(),
             };
-            let answer = channel.node_ca().node_certificate_status(request).await;
-            ensure!(answer.is_err(), "a stranger was told of {id:?}: {answer:?}");
+            let response = channel.node_ca().node_certificate_status(request).await;
+            ensure!(
+                response.is_err(),
+                "a stranger was told of {id:?}: {response:?}"
+            );
         }
         Ok(())
     })?;
@@ -358,11 +361,11 @@ async fn flood(manager: &Waxseal, token: &str) -> Result<BTreeMap<i32, usize>> {
     let calls = (0..FLOOD).map(|_| {
         let (channel, wrong) = (channel.clone(), Arc::clone(&wrong));
         tokio::spawn(async move {
-            let answer = channel
+            let response = channel
                 .node_ca()
                 .issue_node_certificate(request(&wrong, b"csr"))
                 .await;
-            match answer {
+            match response {
                 Ok(_) => Code::Ok,
                 Err(status) => status.code(),
             }

@@ -361,8 +361,8 @@ impl<'a> Cluster<'a> {
         spec["TaskTemplate"]["Placement"]["Constraints"].take();
         let index = &service["Version"]["Index"];
         let path = format!("/services/zone_web/update?version={index}");
-        let answer = manager.engine.call("POST", &path, Some(&spec))?;
-        ensure!(answer.status == 200, "{}", answer.message()?);
+        let response = manager.engine.call("POST", &path, Some(&spec))?;
+        ensure!(response.status == 200, "{}", response.message()?);
         let after = preview()?;
         ensure!(!after.contains(named), "{after}");
         self.tasks_are_unchanged()?;

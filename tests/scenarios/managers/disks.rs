@@ -134,8 +134,8 @@ fn a_restored_disk_does_not_vote_before_it_has_caught_up() -> Result<()> {
         for number in 0..LARGE {
             let data = STANDARD.encode(vec![b'x'; LARGE_BYTES]);
             let body = json!({"Name": format!("large-{number}"), "Data": data});
-            let answer = connection.call("POST", "/secrets/create", Some(&body))?;
-            answer.expect(201)?;
+            let response = connection.call("POST", "/secrets/create", Some(&body))?;
+            response.expect(201)?;
         }
         group.nodes[restored].kill()?;
         fs::remove_dir_all(&data_root)?;

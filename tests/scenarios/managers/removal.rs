@@ -127,11 +127,11 @@ impl Double {
         for remote in &self.remotes {
             let dialled = ManagerChannel::dial(remote, Credentials::Member(&self.tls)).await;
             if let Ok(channel) = dialled {
-                let answer = channel
+                let response = channel
                     .control()
                     .read_index(ReadIndexRequest::default())
                     .await;
-                ensure!(answer.is_err(), "{remote} answers a manager's call");
+                ensure!(response.is_err(), "{remote} answers a manager's call");
                 ensure!(self.is_refused(&channel).await?, "{remote} takes a call");
             }
         }
@@ -149,9 +149,9 @@ fn acts_at_once(
     let stalls = Stalls::watch();
     let watching = runtime.spawn(double.cut_off());
     act()?;
-    let answered = Instant::now();
+    let responded = Instant::now();
     let cut_off = runtime.block_on(watching)?.context(what.to_owned())?;
-    let took = cut_off.saturating_duration_since(answered);
+    let took = cut_off.saturating_duration_since(responded);
     let stalled = stalls.end();
     println!("{what}: cut off {took:?} after the answer; the machine stood still for {stalled:?}");
     ensure!(
@@ -162,8 +162,8 @@ fn acts_at_once(
 }
 
 fn remove(engine: &Engine, id: &str) -> Result<()> {
-    let answer = engine.call("DELETE", &format!("/nodes/{id}?force=true"), None)?;
-    answer.expect(200).map(drop)
+    let response = engine.call("DELETE", &format!("/nodes/{id}?force=true"), None)?;
+    response.expect(200).map(drop)
 }
 
 #[test]

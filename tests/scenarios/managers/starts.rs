@@ -97,8 +97,8 @@ fn the_first_request_after_a_restart_finds_the_manager() -> Result<()> {
         for (path, expected) in requests.repeat(3) {
             node.stop()?;
             node.up()?;
-            let answer = node.engine.call("GET", path, None)?.expect(200)?;
-            let body = String::from_utf8_lossy(&answer.body);
+            let response = node.engine.call("GET", path, None)?.expect(200)?;
+            let body = String::from_utf8_lossy(&response.body);
             ensure!(body.contains(expected), "{path}: {body}");
         }
         Ok(())

@@ -124,7 +124,7 @@ fn ask(swarm: &EngineSwarm, engine: usize, port: u16) -> Result<String> {
 
 /// Sends this many requests, and returns the containers that responded and the client addresses
 /// that they saw.
-fn answers(
+fn responds(
     requests: usize,
     mut ask: impl FnMut() -> Result<String>,
 ) -> Result<(BTreeSet<String>, BTreeSet<String>)> {
@@ -148,9 +148,9 @@ fn mesh_leads_to(swarm: &EngineSwarm, containers: &[Container]) -> Result<()> {
     eventually("the mesh leads to the tasks", SOON, || {
         for engine in 0..swarm.engines.len() {
             let found = [
-                ("tcp", answers(4, || ask(swarm, engine, 8080))?),
-                ("udp", answers(2, || ask_over_udp(swarm, engine, 8053))?),
-                ("sctp", answers(2, || ask_over_sctp(swarm, engine, 5000))?),
+                ("tcp", responds(4, || ask(swarm, engine, 8080))?),
+                ("udp", responds(2, || ask_over_udp(swarm, engine, 8053))?),
+                ("sctp", responds(2, || ask_over_sctp(swarm, engine, 5000))?),
             ];
             for (protocol, (found, _)) in found {
                 ensure!(
@@ -169,7 +169,7 @@ fn virtual_ip_leads_to(containers: &[Container]) -> Result<()> {
         for container in containers {
             let vip = container.addresses("web")?;
             ensure!(vip.len() == 1, "{vip:?}");
-            let (found, _) = answers(4, || container.fetch("http://web/"))?;
+            let (found, _) = responds(4, || container.fetch("http://web/"))?;
             ensure!(found == ids(containers), "{found:?}");
         }
         Ok(())
@@ -202,7 +202,7 @@ fn traffic_reaches_the_tasks_wherever_they_are(swarm: &EngineSwarm) -> Result<()
     let one = swarm.containers("web", 1)?;
     mesh_leads_to(swarm, &one)?;
     // 3. The mesh hides the client's address, but a host-mode port preserves it.
-    let (_, clients) = answers(4, || ask(swarm, 0, 8080))?;
+    let (_, clients) = responds(4, || ask(swarm, 0, 8080))?;
     ensure!(
         clients.iter().all(|client| client.starts_with("10.0.0.")),
         "{clients:?}"
@@ -286,13 +286,13 @@ fn nothing_is_in_clear_while_keys_rotate(scene: &Scene, swarm: &EngineSwarm) -> 
     let reach = || -> Result<()> {
         for (from, to) in [(one, other), (other, one)] {
             let addresses = from.addresses("tasks.vault")?;
-            let answers = addresses
+            let responses = addresses
                 .iter()
                 .map(|address| from.fetch(&format!("http://{address}/")));
-            let answers = answers.collect::<Result<Vec<_>>>()?;
+            let responses = responses.collect::<Result<Vec<_>>>()?;
             ensure!(
-                answers.iter().any(|said| said.starts_with(&to.id)),
-                "{answers:?}"
+                responses.iter().any(|said| said.starts_with(&to.id)),
+                "{responses:?}"
             );
         }
         Ok(())

@@ -66,14 +66,14 @@ pub(crate) fn meet(containers: &[Container], name: &str) -> Result<()> {
                 format!("{name}-alias"),
             ] {
                 let addresses = container.addresses(&name)?;
-                let answers = addresses.iter().map(|address| {
+                let responses = addresses.iter().map(|address| {
                     let url = format!("http://{address}/hostname");
                     container.fetch(&url)
                 });
-                let answers: Result<BTreeSet<String>> = answers.collect();
-                let answers = answers.with_context(|| format!("{name}: {addresses:?}"))?;
-                let answers: BTreeSet<&str> = answers.iter().map(String::as_str).collect();
-                ensure!(answers == all, "{name}: {answers:?}, not {all:?}");
+                let responses: Result<BTreeSet<String>> = responses.collect();
+                let responses = responses.with_context(|| format!("{name}: {addresses:?}"))?;
+                let responses: BTreeSet<&str> = responses.iter().map(String::as_str).collect();
+                ensure!(responses == all, "{name}: {responses:?}, not {all:?}");
             }
         }
         Ok(())

@@ -141,11 +141,13 @@ fn names(node: &Waxseal, kind: &Kind) -> Result<()> {
     docker.ok_with_input(&[word, "create", &longest, "-"], b"x")?;
     docker.ok(&[word, "rm", &longest])?;
     let unnamed = json!({"Data": "eA=="});
-    let answer = node
+    let response = node
         .engine
         .call("POST", &format!("/{word}s/create"), Some(&unnamed))?
         .expect(400)?;
-    ensure!(answer.message()? == "rpc error: code = InvalidArgument desc = name must be provided");
+    ensure!(
+        response.message()? == "rpc error: code = InvalidArgument desc = name must be provided"
+    );
     Ok(())
 }
 
@@ -165,11 +167,11 @@ fn sizes(node: &Waxseal, kind: &Kind) -> Result<()> {
         json!({"Name": "empty"}),
         json!({"Name": "empty", "Data": ""}),
     ] {
-        let answer = node
+        let response = node
             .engine
             .call("POST", &format!("/{word}s/create"), Some(&body))?
             .expect(400)?;
-        ensure!(answer.message()? == refusal, "{}", answer.message()?);
+        ensure!(response.message()? == refusal, "{}", response.message()?);
     }
     ensure!(
         docker
@@ -189,11 +191,11 @@ fn labels_only(node: &Waxseal, kind: &Kind, id: &str) -> Result<()> {
         json!({"Name": "other", "Labels": {}}),
         json!({"Name": "db_pass", "Labels": {}, "Data": STANDARD.encode("second content")}),
     ] {
-        let answer = node
+        let response = node
             .engine
             .call("POST", &update, Some(&spec))?
             .expect(400)?;
-        ensure!(answer.message()?.starts_with(
+        ensure!(response.message()?.starts_with(
             "rpc error: code = InvalidArgument desc = only updates to Labels are allowed"
         ));
     }
@@ -203,11 +205,11 @@ fn labels_only(node: &Waxseal, kind: &Kind, id: &str) -> Result<()> {
         .expect(200)?;
     let labels = &node.engine.get(&path)?["Spec"]["Labels"];
     ensure!(*labels == json!({"app": "web", "tier": "1"}), "{labels}");
-    let answer = node
+    let response = node
         .engine
         .call("POST", &update, Some(&spec))?
         .expect(500)?;
-    ensure!(answer.message()? == "rpc error: code = Unknown desc = update out of sequence");
+    ensure!(response.message()? == "rpc error: code = Unknown desc = update out of sequence");
     Ok(())
 }
 
@@ -262,12 +264,12 @@ fn ambiguous(node: &Waxseal, kind: &Kind) -> Result<()> {
         *first_letters.entry(begin.clone()).or_insert(0) += 1;
         let count = first_letters[&begin];
         if count > 1 {
-            let answer = node
+            let response = node
                 .engine
                 .call("GET", &format!("/{word}s/{begin}"), None)?
                 .expect(400)?;
             let text = format!("{word} {begin} is ambiguous ({count} matches found)");
-            ensure!(answer.message()? == text, "{}", answer.message()?);
+            ensure!(response.message()? == text, "{}", response.message()?);
             return Ok(());
         }
     }

@@ -45,12 +45,12 @@ fn refusals(manager: &Waxseal) -> Result<()> {
         "Name": "refused", "Mode": {"GlobalJob": {}}, "UpdateConfig": {"Parallelism": 2},
         "TaskTemplate": {"ContainerSpec": {"Image": "host", "Command": ["true"]}},
     });
-    let answer = manager
+    let response = manager
         .engine
         .call("POST", "/services/create", Some(&spec))?
         .expect(400)?;
     let message = "rpc error: code = InvalidArgument desc = Jobs may not have an update config";
-    ensure!(answer.message()? == message, "{}", answer.message()?);
+    ensure!(response.message()? == message, "{}", response.message()?);
     Ok(())
 }
 

@@ -168,11 +168,11 @@ fn references(node: &Waxseal) -> Result<()> {
         let networks = json!([{"Target": "host"}]);
         let template = json!({"ContainerSpec": container, "Networks": networks});
         let spec = json!({"Name": "refused", "TaskTemplate": template});
-        let answer = node
+        let response = node
             .engine
             .call("POST", "/services/create", Some(&spec))?
             .expect(400)?;
-        let message = answer.message()?;
+        let message = response.message()?;
         ensure!(
             message.starts_with("rpc error: code = InvalidArgument desc = "),
             "{message}"

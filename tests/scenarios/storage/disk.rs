@@ -38,9 +38,9 @@ fn with_faults(scene: &Scene, name: &str) -> Result<(Waxseal, Fault)> {
 fn create(engine: &Engine, name: &str) -> Result<(u16, String, Duration)> {
     let begin = Instant::now();
     let body = json!({"Name": name, "Data": "eA=="});
-    let answer = engine.call("POST", "/secrets/create", Some(&body))?;
-    let said = String::from_utf8_lossy(&answer.body).into_owned();
-    Ok((answer.status.as_u16(), said, begin.elapsed()))
+    let response = engine.call("POST", "/secrets/create", Some(&body))?;
+    let said = String::from_utf8_lossy(&response.body).into_owned();
+    Ok((response.status.as_u16(), said, begin.elapsed()))
 }
 
 fn made(engine: &Engine, name: &str) -> Result<Duration> {
@@ -90,9 +90,9 @@ fn a_slow_disk_delays_writes_and_nothing_else() -> Result<()> {
             sleep(2 * STALL);
             let secrets = node.engine.get("/secrets");
             let ready = standings(&node.engine);
-            let answered = held.is_finished();
+            let responded = held.is_finished();
             fault.clear()?;
-            ensure!(!answered, "acknowledged before the sync");
+            ensure!(!responded, "acknowledged before the sync");
             ensure!(secrets?.as_array().map(Vec::len) == Some(CLIENTS + 1));
             let ready = ready?;
             ensure!(
@@ -258,11 +258,11 @@ fn a_key_file_is_replaced_whole_or_not_at_all() -> Result<()> {
         //    readable.
         fault.broken("raft/log-", Op::Read)?;
         let body = json!({"UnlockKey": key});
-        let answer = node
+        let response = node
             .engine
             .call("POST", "/swarm/unlock", Some(&body))?
             .expect(500)?;
-        let error = answer.message()?;
+        let error = response.message()?;
         ensure!(
             error.contains("raft/log-") && error.contains("check the disk"),
             "{error}"
@@ -333,11 +333,11 @@ fn a_snapshot_waits_for_room_and_names_a_broken_disk() -> Result<()> {
         // 3. Startup fails if the vote can't be written, but a retry succeeds.
         fault.broken("raft/vote", Op::Sync)?;
         let body = json!({"UnlockKey": key});
-        let answer = node
+        let response = node
             .engine
             .call("POST", "/swarm/unlock", Some(&body))?
             .expect(500)?;
-        let said = answer.message()?;
+        let said = response.message()?;
         ensure!(
             said.contains("raft/vote") && said.contains("check the disk"),
             "{said}"

@@ -412,8 +412,8 @@ fn a_state_directory_of_a_newer_version_is_refused_and_kept() -> Result<()> {
             } else {
                 node.reaches("locked")?;
                 let body = json!({"UnlockKey": key});
-                let answer = node.engine.call("POST", "/swarm/unlock", Some(&body))?;
-                answer.expect(500)?.message()?
+                let response = node.engine.call("POST", "/swarm/unlock", Some(&body))?;
+                response.expect(500)?.message()?
             };
             let parts = match name {
                 "node.pb" => [name, "format 99", "run the newer binary"],

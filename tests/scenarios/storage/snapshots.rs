@@ -126,8 +126,8 @@ fn set_interval(node: &Waxseal, entries: u64) -> Result<()> {
     swarm["Spec"]["Raft"]["SnapshotInterval"] = entries.into();
     swarm["Spec"]["Raft"]["LogEntriesForSlowFollowers"] = ENTRIES.into();
     let path = format!("/swarm/update?version={}", swarm["Version"]["Index"]);
-    let answer = node.engine.call("POST", &path, Some(&swarm["Spec"]))?;
-    answer.expect(200).map(drop)
+    let response = node.engine.call("POST", &path, Some(&swarm["Spec"]))?;
+    response.expect(200).map(drop)
 }
 
 /// Waits until `load` has created `count` secrets.

@@ -44,12 +44,12 @@ fn a_restarted_manager_stays_locked_until_it_is_unlocked() -> Result<()> {
         node.unlock(&key)?;
         ensure!(node.engine.get("/info")?["Swarm"]["LocalNodeState"] == "active");
         ensure!(everything(&node)? == before, "not everything is there");
-        let answer = node.engine.send_bytes(
+        let response = node.engine.send_bytes(
             "POST",
             "/swarm/unlock",
             format!(r#"{{"UnlockKey":"{key}"}}"#).into_bytes(),
         )?;
-        ensure!(answer.expect(409)?.message()? == "swarm is not locked");
+        ensure!(response.expect(409)?.message()? == "swarm is not locked");
         // A kill behaves like any other restart.
         node.kill()?;
         node.up()?;

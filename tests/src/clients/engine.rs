@@ -31,7 +31,7 @@ pub struct Engine {
 
 /// A response whose body has been fully read.
 #[derive(Debug, Clone)]
-pub struct Answer {
+pub struct ApiResponse {
     /// The status code.
     pub status: StatusCode,
     /// The response headers.
@@ -40,7 +40,7 @@ pub struct Answer {
     pub body: Bytes,
 }
 
-impl Answer {
+impl ApiResponse {
     /// Parses the body as JSON.
     ///
     /// # Errors
@@ -64,7 +64,7 @@ impl Answer {
     ///
     /// # Errors
     /// Fails if the status is different.
-    pub fn expect(self, status: u16) -> Result<Answer> {
+    pub fn expect(self, status: u16) -> Result<ApiResponse> {
         if self.status.as_u16() != status {
             bail!(
                 "answered {}, not {status}: {}",
@@ -141,7 +141,7 @@ impl Engine {
     ///
     /// # Errors
     /// Fails if there is no response.
-    pub fn call(&self, method: &str, path: &str, body: Option<&Value>) -> Result<Answer> {
+    pub fn call(&self, method: &str, path: &str, body: Option<&Value>) -> Result<ApiResponse> {
         self.connect()?.call(method, path, body)
     }
 
@@ -157,7 +157,7 @@ impl Engine {
     ///
     /// # Errors
     /// Fails if there is no response.
-    pub fn send_bytes(&self, method: &str, path: &str, body: Vec<u8>) -> Result<Answer> {
+    pub fn send_bytes(&self, method: &str, path: &str, body: Vec<u8>) -> Result<ApiResponse> {
         self.connect()?.send(method, path, "application/json", body)
     }
 }
@@ -175,7 +175,7 @@ impl Connection {
     ///
     /// # Errors
     /// Fails if there is no response.
-    pub fn call(&mut self, method: &str, path: &str, body: Option<&Value>) -> Result<Answer> {
+    pub fn call(&mut self, method: &str, path: &str, body: Option<&Value>) -> Result<ApiResponse> {
         let bytes = body.map(Value::to_string).unwrap_or_default().into_bytes();
         self.send(method, path, "application/json", bytes)
     }
@@ -190,7 +190,7 @@ impl Connection {
         path: &str,
         content_type: &str,
         body: Vec<u8>,
-    ) -> Result<Answer> {
+    ) -> Result<ApiResponse> {
         let mut request = Request::builder()
             .method(method)
             .uri(path)
@@ -205,7 +205,7 @@ impl Connection {
                 sender.ready().await?;
                 let (head, body) = sender.send_request(request).await?.into_parts();
                 let body = body.collect().await?.to_bytes();
-                Ok(Answer {
+                Ok(ApiResponse {
                     status: head.status,
                     headers: head.headers,
                     body,
@@ -229,7 +229,7 @@ pub fn raw_exchange(socket: &Path, bytes: &[u8], limit: Duration) -> Result<Vec<
     // A server may respond and close the connection before it has read everything.
     let _ = stream.write_all(bytes);
     let _ = stream.shutdown(Shutdown::Write);
-    let mut answer = Vec::new();
-    let _ = stream.read_to_end(&mut answer);
-    Ok(answer)
+    let mut response = Vec::new();
+    let _ = stream.read_to_end(&mut response);
+    Ok(response)
 }

@@ -95,10 +95,13 @@ fn create(
         let name = format!("{prefix}-{number}");
         let data = SecretLoad::content(&name);
         let body = json!({"Name": name, "Labels": {"of": name}, "Data": STANDARD.encode(&data)});
-        let answer = connection
+        let response = connection
             .call("POST", "/secrets/create", Some(&body))?
             .expect(201)?;
-        let id = answer.json()?["ID"].as_str().unwrap_or_default().to_owned();
+        let id = response.json()?["ID"]
+            .as_str()
+            .unwrap_or_default()
+            .to_owned();
         let made = Acknowledged { id, name, data };
         done.lock().push(made);
     }

@@ -118,8 +118,8 @@ impl Shared {
 fn create(socket: &Engine, name: String) -> Result<Acknowledged> {
     let data = SecretLoad::content(&name);
     let body = json!({"Name": name, "Data": STANDARD.encode(&data)});
-    let answer = socket.call("POST", "/secrets/create", Some(&body))?;
-    let created = answer.expect(201)?.json()?;
+    let response = socket.call("POST", "/secrets/create", Some(&body))?;
+    let created = response.expect(201)?.json()?;
     let id = created["ID"].as_str().context("no ID")?.to_owned();
     Ok(Acknowledged { id, name, data })
 }

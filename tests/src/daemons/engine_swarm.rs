@@ -324,8 +324,8 @@ impl Container {
     /// Fails if the name doesn't resolve.
     pub fn addresses(&self, name: &str) -> Result<BTreeSet<String>> {
         let said = self.busybox(&["nslookup", "-type=a", name])?;
-        let (_, answer) = said.split_once("answer:").context("no answer")?;
-        let addresses = answer
+        let (_, response) = said.split_once("answer:").context("no answer")?;
+        let addresses = response
             .lines()
             .filter_map(|line| line.strip_prefix("Address: "));
         Ok(addresses.map(str::to_owned).collect())

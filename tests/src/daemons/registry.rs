@@ -72,7 +72,7 @@ impl Registry {
             for stream in listener.incoming().flatten() {
                 let registry = serving.clone();
                 // Disconnect clients that don't send valid HTTP.
-                thread::spawn(move || drop(registry.answer(stream)));
+                thread::spawn(move || drop(registry.respond(stream)));
             }
         });
         Ok(registry)
@@ -142,7 +142,7 @@ impl Registry {
         act(&mut self.shared.lock())
     }
 
-    fn answer(&self, mut stream: TcpStream) -> Result<()> {
+    fn respond(&self, mut stream: TcpStream) -> Result<()> {
         stream.set_read_timeout(Some(LIMIT))?;
         stream.set_write_timeout(Some(LIMIT))?;
         let mut first = [0];
@@ -176,7 +176,7 @@ impl Registry {
                 value.trim().clone_into(&mut authorization);
             }
         }
-        let (status, headers, body) = self.with(|shared| shared.answer(&path, &authorization));
+        let (status, headers, body) = self.with(|shared| shared.respond(&path, &authorization));
         let length = body.len();
         let mut stream = stream;
         write!(
@@ -241,7 +241,7 @@ impl Shared {
         Ok(digest)
     }
 
-    fn answer(&mut self, path: &str, authorization: &str) -> (&'static str, String, Vec<u8>) {
+    fn respond(&mut self, path: &str, authorization: &str) -> (&'static str, String, Vec<u8>) {
         if authorization != self.wanted {
             self.refused += 1;
             let headers = "WWW-Authenticate: Basic realm=\"registry\"\r\n".to_owned();

@@ -32,13 +32,13 @@ pub fn serve(disk: FaultyDisk, socket: &Path) -> io::Result<()> {
         .spawn(move || {
             for stream in listener.incoming().flatten() {
                 // Ignore errors from clients that have already disconnected.
-                let _ = answer(&disk, &stream);
+                let _ = respond(&disk, &stream);
             }
         })?;
     Ok(())
 }
 
-fn answer(disk: &FaultyDisk, mut stream: &UnixStream) -> io::Result<()> {
+fn respond(disk: &FaultyDisk, mut stream: &UnixStream) -> io::Result<()> {
     let mut line = String::new();
     BufReader::new(stream).read_line(&mut line)?;
     let said = match line.trim().split_once(' ').unwrap_or((line.trim(), "")) {

@@ -85,7 +85,7 @@ pub(crate) fn run(
         live: settings.live,
         filter,
     });
-    signals::answer(signals::SignalTargets {
+    signals::handle(signals::SignalTargets {
         reload: reload
             .map_err(|error| Failure::refused(format!("failed to start a thread: {error}")))?,
         report: Arc::clone(&settings.daemon.report),

@@ -54,7 +54,7 @@ struct Signals {
 }
 
 /// Installs the signal handlers. Until this is called, most signals terminate the process.
-pub(super) fn answer(daemon: SignalTargets) -> Result<(), Failure> {
+pub(super) fn handle(daemon: SignalTargets) -> Result<(), Failure> {
     let refused =
         |error: io::Error| Failure::refused(format!("failed to install signal handlers: {error}"));
     let runtime = tokio::runtime::Builder::new_current_thread()
@@ -66,8 +66,8 @@ pub(super) fn answer(daemon: SignalTargets) -> Result<(), Failure> {
         Signals::catch().map_err(refused)?
     };
     let thread = thread::Builder::new().name("signals".to_owned());
-    let answering = move || runtime.block_on(signals.answer(daemon));
-    thread.spawn(answering).map(drop).map_err(refused)
+    let handling = move || runtime.block_on(signals.handle(daemon));
+    thread.spawn(handling).map(drop).map_err(refused)
 }
 
 /// Returns the real-time signals, except the two that libc reserves. They are ignored, as in
@@ -94,7 +94,7 @@ impl Signals {
         })
     }
 
-    async fn answer(mut self, daemon: SignalTargets) {
+    async fn handle(mut self, daemon: SignalTargets) {
         let mut stops = 0;
         loop {
             let (name, number) = tokio::select! {

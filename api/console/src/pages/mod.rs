@@ -1,4 +1,4 @@
-//! Routes a request to its page, after checking that the daemon can answer.
+//! Routes a request to its page, after checking that the daemon can respond.
 
 pub(crate) mod attention;
 mod audit;

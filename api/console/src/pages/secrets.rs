@@ -308,7 +308,7 @@ fn holders(cx: &Context, versions: &Versions) -> Markup {
             link("service", &task.service, name.unwrap_or(&task.name)),
             html! { @if !task.node_id.is_empty() { (link("node", &task.node_id, &task.node)) } },
             html! { @if task.version == 0 { "Unknown" } @else { (task.version) } },
-            text(task.read.answer()),
+            text(task.read.label()),
             html! { (state(task)) (note(&task.problem)) (note(&task.signal)) },
             dates::relative(cx, &task.since),
         ]

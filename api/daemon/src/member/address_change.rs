@@ -123,7 +123,7 @@ mod tests {
         };
         let (one, other) = (at("10.0.0.1:2377"), at("10.0.0.2:2377"));
         let mut seen = AddressDebouncer::default();
-        for (now, answer) in [
+        for (now, response) in [
             (None, None),
             (one, None),
             (one, None),
@@ -135,7 +135,7 @@ mod tests {
             (one, one),
             (one, None),
         ] {
-            assert_eq!(seen.observe(now), answer);
+            assert_eq!(seen.observe(now), response);
         }
     }
 }

@@ -21,7 +21,7 @@ pub(crate) enum FetchKeyError {
         "failed to get the cluster's unlock key from any manager: {last}; make sure that the \
          managers have a leader"
     )]
-    NoAnswer {
+    NoResponse {
         /// The error from the last manager that was tried.
         last: String,
     },
@@ -62,7 +62,7 @@ pub(crate) async fn fetch_unlock_key(
             }
         }
     }
-    Err(FetchKeyError::NoAnswer { last })
+    Err(FetchKeyError::NoResponse { last })
 }
 
 /// Requests the key and its epoch from one manager. The key is empty while autolock is off.
@@ -70,7 +70,7 @@ async fn ask(manager: &str, channel: &ManagerChannel) -> Result<(Wiped, u64), St
     let mut control = channel.control();
     let asking = control.unlock_key(UnlockKeyRequest {});
     let record = match tokio::time::timeout(CALL_TIMEOUT, asking).await {
-        Ok(Ok(answer)) => answer.into_inner().unlock_key.unwrap_or_default(),
+        Ok(Ok(response)) => response.into_inner().unlock_key.unwrap_or_default(),
         Ok(Err(status)) => return Err(engine_text(&status)),
         Err(_) => return Err(format!("the manager at {manager} did not respond in time")),
     };

@@ -18,17 +18,21 @@ async fn a_deployer_reads_only_granted_paths_and_never_sees_standard_error() {
         ("shop_a", "shop/broken", 400),
         ("shop_a", "shop/db", 201),
     ] {
-        let answer = deployer.post("/secrets/create", &secret(name, path)).await;
-        assert_eq!(answer.status, status, "{name} {path}: {}", answer.text);
-        assert!(!answer.text.contains("standard error"), "{}", answer.text);
+        let response = deployer.post("/secrets/create", &secret(name, path)).await;
+        assert_eq!(response.status, status, "{name} {path}: {}", response.text);
+        assert!(
+            !response.text.contains("standard error"),
+            "{}",
+            response.text
+        );
     }
-    let answer = admin
+    let response = admin
         .post("/secrets/create", &secret("bank_a", "broken"))
         .await;
     assert!(
-        answer.text.contains("its standard error"),
+        response.text.contains("its standard error"),
         "{}",
-        answer.text
+        response.text
     );
     let generated = json!({"Name": "bank_b", "Driver": {"Name": "generate"}});
     assert_eq!(admin.post("/secrets/create", &generated).await.status, 201);
@@ -59,10 +63,10 @@ async fn a_deployer_reads_only_granted_paths_and_never_sees_standard_error() {
             400,
         ),
     ] {
-        let answer = deployer
+        let response = deployer
             .post(&format!("/waxseal/v1/secrets/{route}"), &body)
             .await;
-        assert_eq!(answer.status, status, "{route}: {}", answer.text);
+        assert_eq!(response.status, status, "{route}: {}", response.text);
     }
 }
 
@@ -110,10 +114,10 @@ async fn only_a_deploy_of_its_own_stack_changes_where_a_secret_comes_from() {
         (spec(blog, none(), "eA=="), 200, "x", none()),
     ] {
         let version = admin.get("/secrets/blog_a").await.json()["Version"]["Index"].take();
-        let answer = admin
+        let response = admin
             .post(&format!("/secrets/{id}/update?version={version}"), &spec)
             .await;
-        assert_eq!(answer.status, status, "{spec}: {}", answer.text);
+        assert_eq!(response.status, status, "{spec}: {}", response.text);
         let data = world
             .cluster
             .look(|state| state.secret_payload(&id))

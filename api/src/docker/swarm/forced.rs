@@ -209,9 +209,9 @@ mod tests {
             (json!({"SubnetSize": 25}), "--default-addr-pool-mask-length"),
             (json!({"DataPathPort": 5000}), "--data-path-port"),
         ] {
-            let answer = client.post("/swarm/init", &forced(fields)).await;
-            assert_eq!(answer.status, 400);
-            assert!(answer.message().contains(flag), "{}", answer.message());
+            let response = client.post("/swarm/init", &forced(fields)).await;
+            assert_eq!(response.status, 400);
+            assert!(response.message().contains(flag), "{}", response.message());
         }
     }
 

@@ -160,8 +160,8 @@ mod tests {
     async fn reading_the_unlock_key_delivers_it_but_does_not_dismiss_its_loss() {
         let (cluster, client) = with_autolock().await;
         let dismiss = async || {
-            let answer = client.send("POST", "/waxseal/v1/autolock/dismiss", "");
-            assert_eq!(answer.await.status, 204);
+            let response = client.send("POST", "/waxseal/v1/autolock/dismiss", "");
+            assert_eq!(response.await.status, 204);
         };
         dismiss().await;
         assert!(cluster.look(ClusterState::is_unlock_key_undelivered));
@@ -186,8 +186,8 @@ mod tests {
         for key in [json!(*other), read.json()["UnlockKey"].take()] {
             assert!(cluster.look(ClusterState::is_unlock_key_undelivered));
             let body = json!({"unlock_key": key});
-            let answer = client.post("/waxseal/v1/unlock-key/delivered", &body);
-            assert_eq!(answer.await.status, 204);
+            let response = client.post("/waxseal/v1/unlock-key/delivered", &body);
+            assert_eq!(response.await.status, 204);
         }
         assert!(!cluster.look(ClusterState::is_unlock_key_undelivered));
     }

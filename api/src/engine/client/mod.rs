@@ -116,11 +116,11 @@ impl EngineClient {
         let request = request.map(|body| upload.watch(body));
         // Drive the connection from the caller's task, which also reads from the client. A separate
         // task would have to be woken for every chunk of a large image.
-        let mut answering = pin!(sender.send_request(request));
-        let (answer, driver) = tokio::select! {
+        let mut responding = pin!(sender.send_request(request));
+        let (response, driver) = tokio::select! {
             biased;
-            answer = &mut answering => (answer, Some(driver)),
-            () = &mut driver => (answering.await, None),
+            response = &mut responding => (response, Some(driver)),
+            () = &mut driver => (responding.await, None),
         };
         // From here on, sending and receiving must not block each other.
         let (driver, connection) = match driver {
@@ -130,13 +130,13 @@ impl EngineClient {
             }
             driver => (driver, None),
         };
-        let answer = answer.map_err(|error| self.unreachable_error(error))?;
+        let response = response.map_err(|error| self.unreachable_error(error))?;
         let reuse = Reuse {
             sender,
             socket: shared,
             idle: self.idle.clone(),
         };
-        let answer = answer.map(|body| {
+        let response = response.map(|body| {
             Body::new(EngineResponseBody::new(
                 body,
                 driver,
@@ -144,7 +144,7 @@ impl EngineClient {
                 reuse,
             ))
         });
-        Ok((answer, connection))
+        Ok((response, connection))
     }
 
     /// Sends an encoded request and returns the connection to read the response from.

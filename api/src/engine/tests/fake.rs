@@ -103,7 +103,7 @@ async fn serve(listener: UnixListener, router: Router) {
         let (stream, _) = listener.accept().await.unwrap();
         let router = router.clone();
         connections.spawn(async move {
-            let answer = service_fn(move |mut request: http::Request<Incoming>| {
+            let response = service_fn(move |mut request: http::Request<Incoming>| {
                 request.extensions_mut().insert(ConnectionNumber(number));
                 let target = Target(request.uri().to_string());
                 request.extensions_mut().insert(target);
@@ -118,7 +118,7 @@ async fn serve(listener: UnixListener, router: Router) {
             let builder = auto::Builder::new(TokioExecutor::new());
             // Clients may disconnect at any time.
             let _ = builder
-                .serve_connection_with_upgrades(TokioIo::new(stream), answer)
+                .serve_connection_with_upgrades(TokioIo::new(stream), response)
                 .await;
         });
     }
@@ -131,8 +131,8 @@ async fn describe(
     next: Next,
 ) -> Result<Response, Infallible> {
     let is_ping = request.uri().path() == "/_ping";
-    let mut answer = next.run(request).await;
-    let headers = answer.headers_mut();
+    let mut response = next.run(request).await;
+    let headers = response.headers_mut();
     let version = HeaderValue::try_from(&*version.lock()).unwrap();
     headers.insert("api-version", version);
     headers.insert(
@@ -143,7 +143,7 @@ async fn describe(
         headers.insert("builder-version", HeaderValue::from_static("1"));
         headers.insert("swarm", HeaderValue::from_static("active/worker"));
     }
-    Ok(answer)
+    Ok(response)
 }
 
 async fn versions(State(version): State<Arc<Mutex<String>>>) -> Json<Value> {
@@ -178,9 +178,9 @@ pub(super) async fn count(mut request: Request) -> Response {
         stream.write_all(text.as_bytes()).await.unwrap();
         stream.shutdown().await.unwrap();
     });
-    let mut answer = Response::new(Body::empty());
-    *answer.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
-    answer
+    let mut response = Response::new(Body::empty());
+    *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
+    response
 }
 
 /// Routes that respond to every other request with its target.

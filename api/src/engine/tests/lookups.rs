@@ -137,8 +137,8 @@ async fn a_name_is_not_taken_for_an_id_prefix_while_one_side_is_unavailable() {
     let server = serve(Arc::clone(&cluster), &engine);
     let id = create_overlay(&server, "db").await;
     let removed = async |input: &str| {
-        let (_, mut answer) = asked(&server, "DELETE", &format!("/networks/{input}"), "").await;
-        answer["Id"].take()
+        let (_, mut response) = asked(&server, "DELETE", &format!("/networks/{input}"), "").await;
+        response["Id"].take()
     };
     cluster.refuse(|| ClusterError::Locked);
     assert_eq!(status(&server, "DELETE", "/networks/db").await, 503);

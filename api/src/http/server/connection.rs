@@ -35,7 +35,7 @@ use crate::{
             service::{ApiBackend, EngineService},
         },
         socket::{
-            raw_answer::{self, RawHandoffReceiver, Traffic},
+            raw_response::{self, RawHandoffReceiver, Traffic},
             splice,
             tunnel::tunnel,
             unix,
@@ -168,14 +168,14 @@ impl ConnectionServer {
         let after_upgrade = AfterUpgrade::default();
         let escaped = EscapedFlag::default();
         let stream = join(EscapedLine::new(reader, escaped.clone()), writer);
-        let (raw_answer, mut raw_answers) = raw_answer::channel();
-        let answer = |mut request: Request<Incoming>| {
+        let (raw_response, mut raw_responses) = raw_response::channel();
+        let respond = |mut request: Request<Incoming>| {
             request.extensions_mut().insert(after_upgrade.clone());
-            request.extensions_mut().insert(raw_answer.clone());
-            let answer = service.answer(RequestBody::wrap(request));
+            request.extensions_mut().insert(raw_response.clone());
+            let reply = service.respond(RequestBody::wrap(request));
             let (current, closes) = (current.clone(), escaped.get());
             async move {
-                let mut response = answer.await;
+                let mut response = reply.await;
                 current.set(response_kind(&response));
                 if closes && response.status() != StatusCode::SWITCHING_PROTOCOLS {
                     let close = HeaderValue::from_static("close");
@@ -190,19 +190,19 @@ impl ConnectionServer {
             .max_buf_size(MAX_HEAD_BYTES)
             // A client may half-close the connection and wait for the response.
             .half_close(true)
-            .serve_connection(TokioIo::new(stream), service_fn(answer))
+            .serve_connection(TokioIo::new(stream), service_fn(respond))
             .with_upgrades();
         let raw = tokio::select! {
             // Serve requests that arrived before the disconnect if they finish immediately.
             biased;
-            raw = until_raw(&mut connection, &mut raw_answers) => raw,
+            raw = until_raw(&mut connection, &mut raw_responses) => raw,
             () = &mut gone => {
                 debug!("an API client disconnected before the response was sent");
                 return;
             }
             () = self.api.stopped() => {
                 Pin::new(&mut connection).graceful_shutdown();
-                until_raw(&mut connection, &mut raw_answers).await
+                until_raw(&mut connection, &mut raw_responses).await
             }
         };
         if let Some(work) = after_upgrade.take() {
@@ -254,7 +254,7 @@ async fn with_last_bytes<T>(
 /// Drives a connection until it closes or is handed to another socket, which is returned.
 async fn until_raw(
     connection: impl Future<Output = hyper::Result<()>>,
-    raw_answers: &mut RawHandoffReceiver,
+    raw_responses: &mut RawHandoffReceiver,
 ) -> Option<(Traffic, UnixStream)> {
     tokio::select! {
         biased;
@@ -264,7 +264,7 @@ async fn until_raw(
             }
             None
         }
-        source = raw_answers.recv() => source,
+        source = raw_responses.recv() => source,
     }
 }
 
@@ -347,9 +347,9 @@ mod tests {
                 "POST /echo HTTP/1.1\r\nHost: x\r\nConnection: Upgrade\r\nUpgrade: tcp\r\n\r\n";
             far.write_all(head.as_bytes()).await.unwrap();
             far.write_all(b"first, ").await.unwrap();
-            let mut answer = [0; 12];
-            far.read_exact(&mut answer).await.unwrap();
-            assert_eq!(&answer, b"HTTP/1.1 101");
+            let mut response = [0; 12];
+            far.read_exact(&mut response).await.unwrap();
+            assert_eq!(&response, b"HTTP/1.1 101");
             let mut rest = String::new();
             if stops {
                 stop.stop();

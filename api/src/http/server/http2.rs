@@ -48,7 +48,7 @@ pub(crate) async fn serve(
 ) {
     let respond = move |mut request: Request<Incoming>| {
         move_authority_to_host(&mut request);
-        let response = service.answer(RequestBody::wrap(request));
+        let response = service.respond(RequestBody::wrap(request));
         async move { Ok::<_, Infallible>(response.await) }
     };
     let connection = http2::Builder::new(TokioExecutor::new())

@@ -21,7 +21,7 @@ pub struct EngineService {
     peer: Arc<Peer>,
 }
 
-/// What answers a request once it has been authorized.
+/// The handler for a request once it has been authorized.
 pub(crate) struct ApiBackend {
     pub(crate) swarm: SwarmApi,
     /// Set if the host's engine handles everything outside the swarm API.
@@ -29,13 +29,13 @@ pub(crate) struct ApiBackend {
 }
 
 impl ApiBackend {
-    pub(crate) fn answer(
+    pub(crate) fn respond(
         &self,
         request: Request<Body>,
     ) -> impl Future<Output = Response> + Send + use<> {
         match &self.combined {
-            None => Either::Left(self.swarm.answer(request)),
-            Some(combined) => Either::Right(combined.answer(request)),
+            None => Either::Left(self.swarm.respond(request)),
+            Some(combined) => Either::Right(combined.respond(request)),
         }
     }
 }
@@ -54,18 +54,18 @@ impl EngineService {
     }
 
     /// Handles one request.
-    pub fn answer<B>(&self, request: Request<B>) -> impl Future<Output = Response> + Send + use<B>
+    pub fn respond<B>(&self, request: Request<B>) -> impl Future<Output = Response> + Send + use<B>
     where
         B: hyper::body::Body<Data = bytes::Bytes> + Send + 'static,
         B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
     {
-        self.clone().answer_body(request.map(Body::new))
+        self.clone().respond_with_body(request.map(Body::new))
     }
 
-    async fn answer_body(self, mut request: Request<Body>) -> Response {
+    async fn respond_with_body(self, mut request: Request<Body>) -> Response {
         match path::normalize(&mut request) {
             Some(response) => response,
-            None => self.guard.answer(&self.peer, &self.backend, request).await,
+            None => self.guard.respond(&self.peer, &self.backend, request).await,
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Socket code that the server and the Docker Engine client share: Unix streams, upgrades, and
 //! tunnels.
 
-pub(crate) mod raw_answer;
+pub(crate) mod raw_response;
 pub(crate) mod splice;
 pub(crate) mod tunnel;
 pub(crate) mod unix;

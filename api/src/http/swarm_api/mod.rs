@@ -42,7 +42,7 @@ impl SwarmApi {
     }
 
     /// Handles a request that has been authorized.
-    pub(crate) fn answer(
+    pub(crate) fn respond(
         &self,
         mut request: Request<Body>,
     ) -> impl Future<Output = Response> + Send + use<> {
@@ -53,7 +53,7 @@ impl SwarmApi {
                 let wait = start.and_then(|start| start.wait(request.uri().path()));
                 (wait, Either::Left(self.router.clone().call(request)))
             }
-            Some(answer) => (None, Either::Right(ready(Ok::<_, Infallible>(answer)))),
+            Some(reply) => (None, Either::Right(ready(Ok::<_, Infallible>(reply)))),
         };
         async move {
             if let Some(wait) = wait {

@@ -16,7 +16,7 @@ use crate::{
 pub(super) struct Client(EngineService);
 
 /// The status and body of a response. A non-JSON body is stored as a string.
-pub(super) type Answer = (u16, Value);
+pub(super) type Reply = (u16, Value);
 
 impl Client {
     pub(super) fn of(cluster: &Arc<FakeCluster>) -> Client {
@@ -49,7 +49,7 @@ impl Client {
             Value::Null => Body::empty(),
             body => Body::from(body.to_string()),
         };
-        self.0.answer(request.body(body).unwrap()).await
+        self.0.respond(request.body(body).unwrap()).await
     }
 
     pub(super) async fn send(
@@ -58,7 +58,7 @@ impl Client {
         path: &str,
         headers: &[(&str, &str)],
         body: &Value,
-    ) -> Answer {
+    ) -> Reply {
         let response = self.open(method, path, headers, body).await;
         let status = response.status();
         let bytes = response.into_body().collect().await.unwrap().to_bytes();
@@ -68,34 +68,34 @@ impl Client {
         (status.as_u16(), json)
     }
 
-    pub(super) async fn get(&self, path: &str) -> Answer {
+    pub(super) async fn get(&self, path: &str) -> Reply {
         self.send("GET", path, &[], &Value::Null).await
     }
 
-    pub(super) async fn delete(&self, path: &str) -> Answer {
+    pub(super) async fn delete(&self, path: &str) -> Reply {
         self.send("DELETE", path, &[], &Value::Null).await
     }
 
-    pub(super) async fn post(&self, path: &str, body: &Value) -> Answer {
+    pub(super) async fn post(&self, path: &str, body: &Value) -> Reply {
         self.send("POST", path, &[], body).await
     }
 
     /// Creates a service and returns its ID.
     pub(super) async fn create(&self, spec: &Value) -> String {
-        let (status, answer) = self.post("/services/create", spec).await;
-        assert_eq!(status, 201, "{answer}");
-        answer["ID"].as_str().unwrap().to_owned()
+        let (status, response) = self.post("/services/create", spec).await;
+        assert_eq!(status, 201, "{response}");
+        response["ID"].as_str().unwrap().to_owned()
     }
 
     /// Returns the version of a service.
     pub(super) async fn version(&self, service: &str) -> u64 {
-        let (status, answer) = self.get(&format!("/services/{service}")).await;
-        assert_eq!(status, 200, "{answer}");
-        answer["Version"]["Index"].as_u64().unwrap()
+        let (status, response) = self.get(&format!("/services/{service}")).await;
+        assert_eq!(status, 200, "{response}");
+        response["Version"]["Index"].as_u64().unwrap()
     }
 }
 
 /// Builds an error response with this status and message.
-pub(super) fn error(status: u16, message: &str) -> Answer {
+pub(super) fn error(status: u16, message: &str) -> Reply {
     (status, serde_json::json!({"message": message}))
 }

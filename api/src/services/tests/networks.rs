@@ -5,7 +5,7 @@ use std::sync::Arc;
 use serde_json::{Value, json};
 use waxseal_cluster::objects::{AttachContainer, NetworkAttachmentConfig, command::Op};
 
-use super::client::{Answer, Client, error};
+use super::client::{Client, Reply, error};
 use crate::{
     cluster::{LocalNodeState, NodeControl, Store},
     testing::{FakeCluster, plain_init},
@@ -15,14 +15,14 @@ fn overlay(name: &str) -> Value {
     json!({"Name": name, "Driver": "overlay"})
 }
 
-fn message(answer: &Answer) -> &str {
-    answer.1["message"].as_str().unwrap()
+fn message(response: &Reply) -> &str {
+    response.1["message"].as_str().unwrap()
 }
 
 async fn create(client: &Client, body: &Value) -> Value {
-    let (status, answer) = client.post("/networks/create", body).await;
-    assert_eq!(status, 201, "{answer}");
-    answer
+    let (status, response) = client.post("/networks/create", body).await;
+    assert_eq!(status, 201, "{response}");
+    response
 }
 
 #[tokio::test]
@@ -63,8 +63,8 @@ async fn networks_of_the_engine_are_there() {
     );
     for scope in ["swarm", ""] {
         let path = format!("/networks/ingress?scope={scope}");
-        let (status, answer) = client.get(&path).await;
-        assert_eq!((status, &answer["Ingress"]), (200, &json!(true)));
+        let (status, response) = client.get(&path).await;
+        assert_eq!((status, &response["Ingress"]), (200, &json!(true)));
     }
     assert_eq!(
         client.get("/networks/ingress?scope=local").await,
@@ -80,10 +80,10 @@ async fn networks_of_the_engine_are_there() {
             .await,
         error(400, "invalid filter 'x'")
     );
-    let (status, answer) = client.post("/networks/host/connect", &json!({})).await;
+    let (status, response) = client.post("/networks/host/connect", &json!({})).await;
     assert_eq!(status, 501);
     assert!(
-        answer["message"]
+        response["message"]
             .as_str()
             .unwrap()
             .starts_with("containers")
@@ -93,8 +93,8 @@ async fn networks_of_the_engine_are_there() {
         error(404, "network nosuchnet not found")
     );
     let label = r#"{"label":{"com.docker.stack.namespace=st":true}}"#;
-    let answer = client.get(&format!("/networks?filters={label}")).await;
-    assert_eq!(answer, (200, json!([])));
+    let response = client.get(&format!("/networks?filters={label}")).await;
+    assert_eq!(response, (200, json!([])));
     let create = |name: &str| json!({"Name": name, "Driver": "overlay", "CheckDuplicate": true});
     assert_eq!(
         client.post("/networks/create", &create("host")).await,
@@ -110,11 +110,11 @@ async fn networks_of_the_engine_are_there() {
     );
     let mut spec = json!({"Name": "web", "TaskTemplate": {"ContainerSpec": {"Image": "bb:1"}}});
     spec["TaskTemplate"]["Networks"] = json!([{"Target": "host"}, {"Target": "none"}]);
-    let (status, answer) = client.post("/services/create", &spec).await;
+    let (status, response) = client.post("/services/create", &spec).await;
     let text = "network host cannot be combined with other networks";
     assert!(
-        status == 400 && answer["message"].as_str().unwrap().contains(text),
-        "{answer}"
+        status == 400 && response["message"].as_str().unwrap().contains(text),
+        "{response}"
     );
     spec["TaskTemplate"]["Networks"] = json!([{"Target": "host"}]);
     spec["EndpointSpec"] = json!({"Mode": "vip"});
@@ -154,9 +154,9 @@ async fn networks_beside_the_task_are_read_back_there_by_clients_that_know_the_p
         *spec.pointer_mut(list).unwrap() = networks.clone();
         let version = client.version("web").await;
         let path = format!("/v{api}/services/web/update?version={version}");
-        let (status, answer) = client.post(&path, &spec).await;
+        let (status, response) = client.post(&path, &spec).await;
         assert_eq!(status, 200);
-        (places(&client, "1.44").await, answer["Warnings"].clone())
+        (places(&client, "1.44").await, response["Warnings"].clone())
     };
     for (api, networks) in [("1.43", &none), ("1.44", &host), ("1.44", &host)] {
         let expected = [networks.clone(), networks.clone()];
@@ -267,8 +267,8 @@ async fn keys_change_again_when_all_engines_have_the_last_ones() {
     let client = Client::of(&cluster);
     let path = "/waxseal/v1/networks/keys/rotate";
     cluster.add_worker("engine", false);
-    let (status, answer) = client.post(path, &Value::Null).await;
-    let detail = answer["detail"].as_str().unwrap();
+    let (status, response) = client.post(path, &Value::Null).await;
+    let detail = response["detail"].as_str().unwrap();
     assert!(status == 400 && detail.contains("previous rotation has not been confirmed"));
     let newest = confirm_keys(&cluster);
     assert_eq!(client.post(path, &Value::Null).await.0, 200);
@@ -281,8 +281,8 @@ async fn retiring_all_keys_reports_what_is_left() {
     let client = Client::of(&cluster);
     confirm_keys(&cluster);
     cluster.add_worker("engine", false);
-    let (status, answer) = client.post(ROTATE_ALL, &Value::Null).await;
-    assert!(status == 200 && answer["all"] == true, "{answer}");
+    let (status, response) = client.post(ROTATE_ALL, &Value::Null).await;
+    assert!(status == 200 && response["all"] == true, "{response}");
     let (_, progress) = client.get("/waxseal/v1/networks/keys").await;
     assert_eq!(progress["rotations_left"], 3);
     assert_eq!(progress["waiting"], json!(["engine"]));
@@ -292,8 +292,8 @@ async fn retiring_all_keys_reports_what_is_left() {
 async fn a_cluster_with_older_managers_rotates_once_and_reports_that() {
     let cluster = FakeCluster::manager_of_level(9).await;
     let before = confirm_keys(&cluster);
-    let (status, answer) = Client::of(&cluster).post(ROTATE_ALL, &Value::Null).await;
-    assert!(status == 200 && answer["all"] == false, "{answer}");
+    let (status, response) = Client::of(&cluster).post(ROTATE_ALL, &Value::Null).await;
+    assert!(status == 200 && response["all"] == false, "{response}");
     assert!(newest_key(&cluster) > before);
 }
 

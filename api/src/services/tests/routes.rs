@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use super::client::{Answer, Client, error};
+use super::client::{Client, Reply, error};
 use crate::testing::FakeCluster;
 
 fn service(name: &str) -> Value {
@@ -12,8 +12,8 @@ fn service(name: &str) -> Value {
     })
 }
 
-fn names(answer: &Answer) -> Vec<&str> {
-    let services = answer.1.as_array().unwrap();
+fn names(response: &Reply) -> Vec<&str> {
+    let services = response.1.as_array().unwrap();
     let mut names: Vec<_> = services
         .iter()
         .map(|service| service["Spec"]["Name"].as_str().unwrap())
@@ -336,8 +336,8 @@ async fn services_are_listed_by_filters() {
         ),
     ];
     for (filters, expected) in cases {
-        let answer = client.get(&format!("/services?filters={filters}")).await;
-        assert_eq!(names(&answer), expected, "{filters}");
+        let response = client.get(&format!("/services?filters={filters}")).await;
+        assert_eq!(names(&response), expected, "{filters}");
     }
     let plain = client.get("/services").await.1;
     assert_eq!(plain[0].get("ServiceStatus"), None);
@@ -382,13 +382,13 @@ async fn stored_credentials_stay_with_their_registry() {
             let update = async |query: &str, headers: &[(&str, &str)], image| {
                 let version = client.version("web").await;
                 let path = format!("/services/web/update?version={version}&{query}");
-                let answer = client.send("POST", &path, headers, &spec(image)).await;
-                assert_eq!(answer.0, 200, "{}", answer.1);
+                let response = client.send("POST", &path, headers, &spec(image)).await;
+                assert_eq!(response.0, 200, "{}", response.1);
                 let stored = cluster.look(|state| {
                     let spec = state.services().next()?.spec.as_ref()?;
                     Some(state.registry_auth(spec.task.as_ref()?)?.to_string())
                 });
-                (stored, answer.1.to_string())
+                (stored, response.1.to_string())
             };
             client.create(&spec(from)).await;
             update("", &[("X-Registry-Auth", "first")], from).await;
@@ -396,16 +396,16 @@ async fn stored_credentials_stay_with_their_registry() {
                 let (stored, _) = update("", &[("X-Registry-Auth", "second")], to).await;
                 assert_eq!(stored.as_deref(), Some("second"));
             }
-            let (stored, answer) = update(&format!("registryAuthFrom={source}"), &[], to).await;
+            let (stored, response) = update(&format!("registryAuthFrom={source}"), &[], to).await;
             assert_eq!(
                 stored.as_deref(),
                 is_kept.then_some("first"),
                 "{to} {source}"
             );
             assert_eq!(
-                answer.contains("--with-registry-auth"),
+                response.contains("--with-registry-auth"),
                 !is_kept,
-                "{answer}"
+                "{response}"
             );
             // A rollback restores an image together with its own credentials.
             let before = if source == "previous-spec" {
@@ -439,14 +439,14 @@ async fn registry_credentials_are_stored_and_never_shown() {
     let update = async |query: &str, headers: &[(&str, &str)]| {
         let version = client.version("web").await;
         let path = format!("/services/web/update?version={version}{query}");
-        let answer = client.send("POST", &path, headers, &service("web")).await;
-        assert_eq!(answer.0, 200, "{}", answer.1);
+        let response = client.send("POST", &path, headers, &service("web")).await;
+        assert_eq!(response.0, 200, "{}", response.1);
     };
     let headers = [("X-Registry-Auth", "marker1")];
-    let answer = client
+    let response = client
         .send("POST", "/services/create", &headers, &service("web"))
         .await;
-    assert_eq!(answer.0, 201);
+    assert_eq!(response.0, 201);
     assert_eq!(stored().as_deref(), Some("marker1"));
     update("&registryAuthFrom=spec", &[]).await;
     assert_eq!(stored().as_deref(), Some("marker1"));
@@ -459,8 +459,8 @@ async fn registry_credentials_are_stored_and_never_shown() {
         "/services/web",
         "/services/web?insertDefaults=1",
     ] {
-        let answer = client.get(path).await.1.to_string();
-        assert!(!answer.contains("marker"), "{answer}");
+        let response = client.get(path).await.1.to_string();
+        assert!(!response.contains("marker"), "{response}");
     }
 }
 
@@ -472,9 +472,9 @@ async fn a_service_that_no_node_can_run_is_accepted_with_a_warning() {
         let mut spec = service(name);
         spec["TaskTemplate"]["ContainerSpec"] = json!({"Image": image, "Args": ["true"]});
         spec["TaskTemplate"]["Placement"] = json!({"Constraints": constraints});
-        let (status, answer) = client.post("/v1.41/services/create", &spec).await;
-        assert_eq!(status, 201, "{answer}");
-        answer["Warnings"].as_array().cloned().unwrap_or_default()
+        let (status, response) = client.post("/v1.41/services/create", &spec).await;
+        assert_eq!(status, 201, "{response}");
+        response["Warnings"].as_array().cloned().unwrap_or_default()
     };
     let warnings = create("a", "host", json!([])).await;
     assert_eq!(warnings.len(), 1);
@@ -500,22 +500,22 @@ async fn a_service_that_no_node_can_run_is_accepted_with_a_warning() {
     let mut spec = service("big");
     let reserved = json!({"Reservations": {"NanoCPUs": 100_000_000_000_i64}});
     spec["TaskTemplate"]["Resources"] = reserved;
-    let answer = client.post("/services/create", &spec).await.1;
-    let text = answer["Warnings"][0].as_str().unwrap();
+    let response = client.post("/services/create", &spec).await.1;
+    let text = response["Warnings"][0].as_str().unwrap();
     assert!(text.contains("will stay pending: ") && text.contains("insufficient resources on"));
     let mut named = service("named");
     named["TaskTemplate"]["Resources"] = json!({"Reservations": {"GenericResources": [
         {"NamedResourceSpec": {"Kind": "gpu", "Value": "a"}}]}});
-    let answer = client.post("/services/create", &named).await;
-    let text = answer.1["Warnings"][0].as_str().unwrap();
+    let response = client.post("/services/create", &named).await;
+    let text = response.1["Warnings"][0].as_str().unwrap();
     assert!(
-        answer.0 == 201 && text.contains("by name (\"a\")"),
+        response.0 == 201 && text.contains("by name (\"a\")"),
         "{text}"
     );
     spec["Name"] = json!("none");
     spec["Mode"] = json!({"Replicated": {"Replicas": 0}});
-    let answer = client.post("/services/create", &spec).await;
-    assert_eq!((answer.0, &answer.1["Warnings"]), (201, &Value::Null));
+    let response = client.post("/services/create", &spec).await;
+    assert_eq!((response.0, &response.1["Warnings"]), (201, &Value::Null));
     let version = client.version("none").await;
     spec["Mode"] = json!({"Replicated": {"Replicas": 1}});
     let path = format!("/services/none/update?version={version}");
@@ -566,9 +566,9 @@ async fn placing_secrets_by_self_reported_facts_causes_a_warning() {
         let mut spec = service(name);
         spec["TaskTemplate"]["ContainerSpec"]["Secrets"] = secrets;
         spec["TaskTemplate"]["Placement"] = json!({"Constraints": constraints});
-        let (status, answer) = client.post("/services/create", &spec).await;
-        assert_eq!(status, 201, "{answer}");
-        answer["Warnings"].to_string()
+        let (status, response) = client.post("/services/create", &spec).await;
+        assert_eq!(status, 201, "{response}");
+        response["Warnings"].to_string()
     };
     let secrets = json!([{"SecretID": id, "SecretName": "s",
         "File": {"Name": "s", "UID": "0", "GID": "0", "Mode": 292}}]);
@@ -599,7 +599,7 @@ async fn placing_secrets_by_self_reported_facts_causes_a_warning() {
 #[tokio::test]
 async fn image_names_may_have_slashes() {
     let client = Client::of(&FakeCluster::inactive());
-    let digest = |answer: Answer| answer.1["Descriptor"]["digest"].clone();
+    let digest = |response: Reply| response.1["Descriptor"]["digest"].clone();
     let host = digest(client.get("/v1.44/distribution/host/json").await);
     assert!(host.as_str().unwrap().starts_with("sha256:"));
     assert_eq!(

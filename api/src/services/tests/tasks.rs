@@ -14,7 +14,7 @@ use waxseal_cluster::{
     plan::{Place, build_task},
 };
 
-use super::client::{Answer, Client, error};
+use super::client::{Client, Reply, error};
 use crate::{
     cluster::{NodeControl, Store},
     testing::FakeCluster,
@@ -56,9 +56,9 @@ async fn create(cluster: &Arc<FakeCluster>, task: Task) {
     assert_eq!(applied.changes.len(), 1, "the task was not made");
 }
 
-fn ids(answer: &Answer) -> Vec<&str> {
-    assert_eq!(answer.0, 200, "{}", answer.1);
-    let tasks = answer.1.as_array().unwrap();
+fn ids(response: &Reply) -> Vec<&str> {
+    assert_eq!(response.0, 200, "{}", response.1);
+    let tasks = response.1.as_array().unwrap();
     tasks
         .iter()
         .map(|task| task["ID"].as_str().unwrap())
@@ -124,10 +124,10 @@ async fn filters_that_match_nothing_are_refused() {
             error(400, "Invalid filter 'bogus'"),
         ),
     ] {
-        let answer = client
+        let response = client
             .get(&format!("{version}/tasks?filters={filters}"))
             .await;
-        assert_eq!(answer, expected, "{filters}");
+        assert_eq!(response, expected, "{filters}");
     }
     assert_eq!(
         client.get("/tasks/nosuch").await,
@@ -166,8 +166,8 @@ async fn tasks_are_listed_by_filters() {
         (r#"{"desired-state":["shutdown","complete"]}"#, vec![]),
         (r#"{"runtime":["plugin"]}"#, vec![]),
     ] {
-        let answer = client.get(&format!("/tasks?filters={filters}")).await;
-        assert_eq!(ids(&answer), expected, "{filters}");
+        let response = client.get(&format!("/tasks?filters={filters}")).await;
+        assert_eq!(ids(&response), expected, "{filters}");
     }
     let status = client
         .get("/services?status=1&filters={\"name\":[\"web\"]}")

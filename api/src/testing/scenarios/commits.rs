@@ -209,8 +209,8 @@ async fn a_change_succeeds_if_the_leader_is_lost_right_after_the_commit() {
         }
         let before = cluster.look(State::version);
         cluster.lose_leader_after_commit();
-        let answer = client.send(method, &path, body.to_string()).await;
-        assert!(answer.status.is_success(), "{route}: {}", answer.text);
+        let response = client.send(method, &path, body.to_string()).await;
+        assert!(response.status.is_success(), "{route}: {}", response.text);
         assert!(cluster.look(State::version) > before, "{route}");
         cluster.accept();
     }
@@ -231,19 +231,27 @@ async fn an_error_after_the_commit_says_that_the_change_took_effect() {
         ("/networks/prune", "part of the change took effect"),
     ] {
         cluster.lose_leader_after_commit();
-        let answer = client.post(path, &revocation).await;
-        assert!(answer.status.is_server_error(), "{path}: {}", answer.text);
+        let response = client.post(path, &revocation).await;
         assert!(
-            answer.text.contains(&format!("\"{start}")),
+            response.status.is_server_error(),
+            "{path}: {}",
+            response.text
+        );
+        assert!(
+            response.text.contains(&format!("\"{start}")),
             "{}",
-            answer.text
+            response.text
         );
         let is_partial = start.starts_with("part");
-        assert_eq!(answer.text.contains("does not have a leader"), is_partial);
+        assert_eq!(response.text.contains("does not have a leader"), is_partial);
         // The next request doesn't commit anything.
-        let answer = client.post(path, &revocation).await;
-        assert!(answer.status.is_server_error(), "{path}: {}", answer.text);
-        assert!(!answer.text.contains("took effect"), "{}", answer.text);
+        let response = client.post(path, &revocation).await;
+        assert!(
+            response.status.is_server_error(),
+            "{path}: {}",
+            response.text
+        );
+        assert!(!response.text.contains("took effect"), "{}", response.text);
         cluster.accept();
     }
 }

@@ -115,9 +115,9 @@ async fn invalid_event_requests_are_refused() {
         ),
     ];
     for (path, status, text) in cases {
-        let answer = client.get(path).await;
+        let response = client.get(path).await;
         assert_eq!(
-            (answer.status.as_u16(), answer.message().as_str()),
+            (response.status.as_u16(), response.message().as_str()),
             (status, text)
         );
     }

@@ -45,14 +45,18 @@ async fn nodes_are_listed_by_filters() {
         ("%7B%22label%22:[%22dc%22]%7D", 0),
     ];
     for (filters, count) in cases {
-        let answer = client.get(&format!("/v1.41/nodes?filters={filters}")).await;
-        assert_eq!(answer.json().as_array().unwrap().len(), count, "{filters}");
+        let response = client.get(&format!("/v1.41/nodes?filters={filters}")).await;
+        assert_eq!(
+            response.json().as_array().unwrap().len(),
+            count,
+            "{filters}"
+        );
     }
     for (key, value) in [("role", "bogus"), ("membership", "bogus")] {
         let path = format!("/nodes?filters=%7B%22{key}%22:[%22{value}%22]%7D");
-        let answer = client.get(&path).await;
-        assert_eq!(answer.status, 500);
-        assert_eq!(answer.message(), format!("Invalid {key} filter: 'bogus'"));
+        let response = client.get(&path).await;
+        assert_eq!(response.status, 500);
+        assert_eq!(response.message(), format!("Invalid {key} filter: 'bogus'"));
     }
     let unknown = client
         .get("/v1.44/nodes?filters=%7B%22bogus%22:[]%7D")
@@ -109,8 +113,8 @@ async fn nodes_change_within_their_rules() {
         let version = version.unwrap_or_else(|| current["Version"]["Index"].as_u64().unwrap());
         let spec = json!({"Labels": {}, "Role": role, "Availability": availability});
         let path = format!("/nodes/{id}/update?version={version}");
-        let answer = client.post(&path, &spec).await;
-        (answer.status.as_u16(), answer.message())
+        let response = client.post(&path, &spec).await;
+        (response.status.as_u16(), response.message())
     };
     let bad = |text: &str| (400, text.to_owned());
     assert_eq!(
@@ -172,8 +176,8 @@ async fn nodes_are_removed_when_down_or_by_force() {
     let first = cluster.local().node_id;
     let client = Client::of(&cluster);
     let remove = async |path: String| {
-        let answer = client.send("DELETE", &path, Body::empty()).await;
-        (answer.status.as_u16(), answer.message())
+        let response = client.send("DELETE", &path, Body::empty()).await;
+        (response.status.as_u16(), response.message())
     };
     let refused = |text: String| {
         (

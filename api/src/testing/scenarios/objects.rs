@@ -31,7 +31,7 @@ async fn secrets_are_never_shown() {
     let client = Client::of(&cluster);
     let body = json!({"Name": "s", "Data": "bWFya2Vy"});
     let created = client.post("/secrets/create", &body).await;
-    let answers = [
+    let responses = [
         created.text.clone(),
         client.get("/secrets").await.text,
         client.get("/secrets/s").await.text,
@@ -40,7 +40,7 @@ async fn secrets_are_never_shown() {
         client.get("/events?since=0&until=1795149341").await.text,
     ];
     assert!(
-        answers
+        responses
             .iter()
             .all(|text| !text.contains("marker") && !text.contains("bWFya2Vy"))
     );

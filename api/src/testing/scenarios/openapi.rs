@@ -14,10 +14,10 @@ fn operations() -> Vec<Operation> {
 #[tokio::test]
 async fn every_route_is_in_the_document_with_what_it_takes() {
     let client = Client::of(&FakeCluster::inactive());
-    let answer = client.get("/waxseal/v1/openapi.json").await;
-    assert_eq!(answer.status, 200);
-    assert_eq!(answer.headers["content-type"], "application/json");
-    let document = answer.json();
+    let response = client.get("/waxseal/v1/openapi.json").await;
+    assert_eq!(response.status, 200);
+    assert_eq!(response.headers["content-type"], "application/json");
+    let document = response.json();
     assert_eq!(document["openapi"], "3.1.0");
     let paths = document["paths"].as_object().unwrap();
     let described: usize = paths
@@ -99,7 +99,7 @@ fn every_json_answer_is_described() {
     {
         let is_json = ["application/json", "application/jsonl"].map(Some);
         let is_json = is_json.contains(&doc.media_type);
-        assert_eq!(is_json, doc.answer.is_some(), "{method} {path}");
+        assert_eq!(is_json, doc.response.is_some(), "{method} {path}");
         assert!(!doc.summary.is_empty(), "{method} {path}");
     }
     // Body names are unique, and every reference resolves.
@@ -175,13 +175,13 @@ async fn every_route_answers_as_documented() {
                 Some(_) => Body::from("{}"),
                 None => Body::empty(),
             };
-            let answer = client.send(operation.method.as_str(), &path, body).await;
-            let media_type = answer
+            let response = client.send(operation.method.as_str(), &path, body).await;
+            let media_type = response
                 .headers
                 .get("content-type")
                 .map(|of| of.to_str().unwrap());
-            if answer.status.is_success() {
-                assert_eq!(answer.status, operation.doc.success, "{place}");
+            if response.status.is_success() {
+                assert_eq!(response.status, operation.doc.success, "{place}");
                 let is_head = operation.method == "HEAD";
                 assert!(is_head || media_type == operation.doc.media_type, "{place}");
                 continue;
@@ -191,12 +191,15 @@ async fn every_route_answers_as_documented() {
             } else {
                 ("application/json", "message")
             };
-            assert_eq!(media_type, Some(of_errors), "{place}: {}", answer.text);
-            let text = answer.json()[field].as_str().unwrap_or_default().to_owned();
+            assert_eq!(media_type, Some(of_errors), "{place}: {}", response.text);
+            let text = response.json()[field]
+                .as_str()
+                .unwrap_or_default()
+                .to_owned();
             assert!(
                 !text.is_empty() && text != "page not found",
                 "{place}: {}",
-                answer.text
+                response.text
             );
         }
     }

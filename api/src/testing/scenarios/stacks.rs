@@ -62,10 +62,10 @@ fn use_payloads(service: &mut Value, secret: (&str, &str), config: (&str, &str))
 }
 
 async fn create(admin: &Client, kind: &str, body: Value) -> String {
-    let answer = admin.post(&format!("/{kind}/create"), &body).await;
-    let created = answer.json();
+    let response = admin.post(&format!("/{kind}/create"), &body).await;
+    let created = response.json();
     let id = created["ID"].as_str().or(created["Id"].as_str());
-    id.expect(&answer.text).to_owned()
+    id.expect(&response.text).to_owned()
 }
 
 /// Creates the stack `shop` and the marked stack, whose service uses `shop`'s network, secret, and

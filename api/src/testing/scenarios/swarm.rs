@@ -46,9 +46,9 @@ async fn init_is_checked_before_anything_is_made() {
         ),
     ];
     for (body, status, text) in cases {
-        let answer = client.post("/swarm/init", &body).await;
+        let response = client.post("/swarm/init", &body).await;
         assert_eq!(
-            (answer.status.as_u16(), answer.message().as_str()),
+            (response.status.as_u16(), response.message().as_str()),
             (status, text)
         );
         assert_eq!(cluster.local().state, LocalNodeState::Inactive);
@@ -89,9 +89,9 @@ async fn init_is_checked_before_anything_is_made() {
         ),
     ] {
         let body = json!({"ListenAddr": listen, "Spec": {"CAConfig": ca}});
-        let answer = client.post("/swarm/init", &body).await;
-        assert_eq!(answer.status, status);
-        assert!(answer.message().contains(text), "{}", answer.message());
+        let response = client.post("/swarm/init", &body).await;
+        assert_eq!(response.status, status);
+        assert!(response.message().contains(text), "{}", response.message());
         assert_eq!(cluster.local().state, LocalNodeState::Inactive);
     }
 }
@@ -181,9 +181,9 @@ async fn invalid_join_requests_are_refused() {
         ),
     ];
     for (body, status, text) in cases {
-        let answer = client.post("/swarm/join", &body).await;
+        let response = client.post("/swarm/join", &body).await;
         assert_eq!(
-            (answer.status.as_u16(), answer.message().as_str()),
+            (response.status.as_u16(), response.message().as_str()),
             (status, text)
         );
     }
@@ -283,9 +283,13 @@ async fn invalid_changes_of_the_root_are_refused() {
             "/swarm/update?version={}&rotateWorkerToken=true",
             before["Version"]["Index"]
         );
-        let answer = client.post(&path, &spec).await;
-        assert_eq!(answer.status, status);
-        assert!(answer.message().starts_with(&text), "{}", answer.message());
+        let response = client.post(&path, &spec).await;
+        assert_eq!(response.status, status);
+        assert!(
+            response.message().starts_with(&text),
+            "{}",
+            response.message()
+        );
         assert_eq!(client.get("/swarm").await.text, swarm.text);
     }
 }
@@ -345,10 +349,10 @@ async fn unlock_depends_on_the_state_of_the_node() {
     let cluster = FakeCluster::inactive();
     let client = Client::of(&cluster);
     let unlock = async |key: &str| {
-        let answer = client
+        let response = client
             .post("/swarm/unlock", &json!({"UnlockKey": key}))
             .await;
-        (answer.status.as_u16(), answer.message())
+        (response.status.as_u16(), response.message())
     };
     assert_eq!(unlock("x").await.0, 503);
     let init = InitRequest {
@@ -419,10 +423,10 @@ async fn without_its_key_a_root_needs_an_external_ca_that_answers() {
         ),
         (other.cert_pem(), cas.clone()),
     ] {
-        let answer = update(json!({"SigningCACert": want, "ExternalCAs": cas})).await;
-        assert_eq!(answer.status, 400);
+        let response = update(json!({"SigningCACert": want, "ExternalCAs": cas})).await;
+        assert_eq!(response.status, 400);
         assert_eq!(
-            answer.message(),
+            response.message(),
             "rpc error: code = InvalidArgument desc = there must be at least one valid, reachable \
              external CA corresponding to the desired CA certificate"
         );
@@ -442,9 +446,9 @@ async fn without_its_key_a_root_needs_an_external_ca_that_answers() {
         ),
         (json!([{"Protocol": "cfssl"}]), "invalid HTTP scheme"),
     ] {
-        let answer = update(json!({"ExternalCAs": cas})).await;
-        assert_eq!(answer.status, 400);
-        assert!(answer.message().contains(text), "{}", answer.message());
+        let response = update(json!({"ExternalCAs": cas})).await;
+        assert_eq!(response.status, 400);
+        assert!(response.message().contains(text), "{}", response.message());
     }
     let key = cluster.look(|state| {
         let root = state.cluster().unwrap().root_ca.clone().unwrap();
@@ -550,8 +554,8 @@ async fn change_ca(client: &Client, change: serde_json::Value) -> (u16, String) 
         spec["CAConfig"][key] = value.clone();
     }
     let path = format!("/swarm/update?version={}", before["Version"]["Index"]);
-    let answer = client.post(&path, &spec).await;
-    (answer.status.as_u16(), answer.text)
+    let response = client.post(&path, &spec).await;
+    (response.status.as_u16(), response.text)
 }
 
 fn root_of(cluster: &FakeCluster) -> waxseal_cluster::objects::RootCa {
@@ -595,8 +599,12 @@ async fn a_root_with_an_external_key_is_rotated_with_a_signature_of_the_external
         "{text}"
     );
     let generate = json!({"generate": true});
-    let answer = client.post("/waxseal/v1/ca/rotate", &generate).await;
-    assert!(answer.status == 202 && is_announced(), "{}", answer.text);
+    let response = client.post("/waxseal/v1/ca/rotate", &generate).await;
+    assert!(
+        response.status == 202 && is_announced(),
+        "{}",
+        response.text
+    );
     cluster.set_signer(true);
     assert_eq!(change_ca(&client, json!({"ForceRotate": 2})).await.0, 200);
     let rotation = root_of(&cluster).root_rotation.unwrap();
@@ -620,9 +628,9 @@ async fn managers_too_old_for_rotations_are_named() {
     let refusal = "rotating the root CA requires feature level 3, but the managers are at level 2; \
      upgrade waxseal on ";
     assert!(text.contains(refusal), "{text}");
-    let answer = client.post("/waxseal/v1/ca/rotate", &json!({})).await;
-    assert_eq!(answer.status, 400);
-    assert!(answer.text.contains(refusal), "{}", answer.text);
+    let response = client.post("/waxseal/v1/ca/rotate", &json!({})).await;
+    assert_eq!(response.status, 400);
+    assert!(response.text.contains(refusal), "{}", response.text);
     assert!(root_of(&cluster) == before);
     // Other settings can still be changed.
     let (status, text) = change_ca(&client, json!({"NodeCertExpiry": 7_200_000_000_000_i64})).await;

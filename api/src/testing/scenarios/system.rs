@@ -38,10 +38,10 @@ async fn negotiation_works_in_every_state() {
             local.control_available = control_available;
         });
         for method in ["GET", "HEAD"] {
-            let answer = client.send(method, "/_ping", Body::empty()).await;
-            assert_eq!(answer.status, 200);
-            assert_eq!(answer.text, if method == "GET" { "OK" } else { "" });
-            let header = |name: &str| answer.headers[name].to_str().unwrap().to_owned();
+            let response = client.send(method, "/_ping", Body::empty()).await;
+            assert_eq!(response.status, 200);
+            assert_eq!(response.text, if method == "GET" { "OK" } else { "" });
+            let header = |name: &str| response.headers[name].to_str().unwrap().to_owned();
             assert_eq!(header("swarm"), word);
             assert_eq!(header("api-version"), "1.55");
             assert_eq!(header("ostype"), "linux");
@@ -75,11 +75,11 @@ async fn unknown_pages_have_no_api_headers() {
         ("POST", "/_ping"),
     ];
     for (method, path) in pages {
-        let answer = client.send(method, path, Body::empty()).await;
-        assert_eq!(answer.status, 404, "{method} {path}");
-        assert_eq!(answer.message(), "page not found");
-        assert_eq!(answer.headers["content-type"], "application/json");
-        assert!(!answer.headers.contains_key("api-version"));
+        let response = client.send(method, path, Body::empty()).await;
+        assert_eq!(response.status, 404, "{method} {path}");
+        assert_eq!(response.message(), "page not found");
+        assert_eq!(response.headers["content-type"], "application/json");
+        assert!(!response.headers.contains_key("api-version"));
     }
     let options = client
         .send("OPTIONS", "/v1.41/secrets", Body::empty())
@@ -102,10 +102,10 @@ async fn requests_for_container_engines_are_refused_with_a_reason() {
         ("POST", "/networks/host/connect"),
         ("DELETE", "/volumes/a"),
     ] {
-        let answer = client.send(method, path, Body::empty()).await;
-        assert_eq!(answer.status, 501, "{method} {path}");
+        let response = client.send(method, path, Body::empty()).await;
+        assert_eq!(response.status, 501, "{method} {path}");
         // The transport omits the body of a HEAD response.
-        let message = answer.message();
+        let message = response.message();
         assert!(
             method == "HEAD"
                 || message.starts_with("containers are run by Docker Engine workers; "),
@@ -119,9 +119,13 @@ async fn requests_for_container_engines_are_refused_with_a_reason() {
         ("/volumes/a", "get a: no such volume; "),
         ("/plugins/a/json", "plugin \"a\" not found; "),
     ] {
-        let answer = client.get(path).await;
-        assert_eq!(answer.status, 404, "{path}");
-        assert!(answer.message().starts_with(text), "{}", answer.message());
+        let response = client.get(path).await;
+        assert_eq!(response.status, 404, "{path}");
+        assert!(
+            response.message().starts_with(text),
+            "{}",
+            response.message()
+        );
     }
 }
 
@@ -129,16 +133,16 @@ async fn requests_for_container_engines_are_refused_with_a_reason() {
 async fn lists_of_containers_images_and_volumes_are_empty() {
     let client = Client::of(&FakeCluster::inactive());
     for path in ["/containers/json", "/images/json", "/plugins"] {
-        let answer = client.get(path).await;
-        assert_eq!((answer.status.as_u16(), &*answer.text), (200, "[]\n"));
+        let response = client.get(path).await;
+        assert_eq!((response.status.as_u16(), &*response.text), (200, "[]\n"));
         let unknown = format!("{path}?filters=%7B%22x%22:[]%7D");
         assert_eq!(client.get(&unknown).await.status, 400);
     }
     let volumes = client.get("/volumes").await;
     assert_eq!(volumes.text, "{\"Volumes\":[],\"Warnings\":null}\n");
     let usage = async |path: &str| {
-        let answer = client.get(path).await.json();
-        let fields = answer.as_object().unwrap();
+        let response = client.get(path).await.json();
+        let fields = response.as_object().unwrap();
         fields.keys().cloned().collect::<Vec<_>>().join(" ")
     };
     let lists = "BuildCache Containers Images LayersSize Volumes";
@@ -212,7 +216,7 @@ async fn manager_calls_report_the_state_of_the_node() {
     let body = json!({"Name": "a", "Data": "eA=="});
     for (why, status, text) in cases {
         cluster.refuse(why);
-        for answer in [
+        for response in [
             client.get("/swarm").await,
             client.get("/swarm/unlockkey").await,
             client.get("/nodes").await,
@@ -225,7 +229,7 @@ async fn manager_calls_report_the_state_of_the_node() {
             client.send("DELETE", "/secrets/a", Body::empty()).await,
         ] {
             assert_eq!(
-                (answer.status.as_u16(), answer.message().as_str()),
+                (response.status.as_u16(), response.message().as_str()),
                 (status, text)
             );
         }
@@ -269,12 +273,12 @@ async fn the_version_decides_how_bodies_are_read() {
     let otherwise = "rpc error: code = InvalidArgument desc = name must be provided";
     for (body, old, new) in cases {
         for (path, text) in [("/v1.41", old), ("/v1.42", new)] {
-            let answer = client
+            let response = client
                 .send("POST", &format!("{path}/secrets/create"), body)
                 .await;
-            assert_eq!(answer.status, 400);
+            assert_eq!(response.status, 400);
             let text = if text.is_empty() { otherwise } else { text };
-            assert_eq!(answer.message(), text, "{path} {body}");
+            assert_eq!(response.message(), text, "{path} {body}");
         }
     }
 }
@@ -288,7 +292,7 @@ async fn bodies_need_a_json_content_type_from_1_42_on() {
             request = request.header("content-type", content_type);
         }
         let body = json!({"Name": format!("n{version}").replace('.', "-"), "Data": "eA=="});
-        service.answer(request.body(Body::from(body.to_string())).unwrap())
+        service.respond(request.body(Body::from(body.to_string())).unwrap())
     };
     assert_eq!(create("v1.41", Some("text/plain")).await.status(), 201);
     let refused = create("v1.42", Some("text/plain")).await;
@@ -307,21 +311,18 @@ async fn bodies_have_a_size_limit() {
     let client = Client::of(&FakeCluster::manager().await);
     // The largest body that the CLI sends: a config that is twice the size limit.
     let sent = json!({"Name": "a", "Data": "A".repeat(2_730_668)});
-    let answer = client.post("/configs/create", &sent).await;
-    assert_eq!(answer.status, 400);
+    let reply = client.post("/configs/create", &sent).await;
+    assert_eq!(reply.status, 400);
     assert!(
-        answer.message().ends_with("less than 1024000 bytes"),
+        reply.message().ends_with("less than 1024000 bytes"),
         "{}",
-        answer.message()
+        reply.message()
     );
 
     let sent = json!({"Name": "a", "Data": "A".repeat(5 << 20)});
-    let answer = client.post("/configs/create", &sent).await;
-    assert_eq!(answer.status, 413);
-    assert_eq!(
-        answer.message(),
-        "request body is larger than 4194304 bytes"
-    );
+    let reply = client.post("/configs/create", &sent).await;
+    assert_eq!(reply.status, 413);
+    assert_eq!(reply.message(), "request body is larger than 4194304 bytes");
 
     // A chunked body without a content length.
     let piece = || Ok::<_, std::io::Error>(bytes::Bytes::from(vec![b' '; 1 << 20]));
@@ -380,10 +381,10 @@ async fn status_says_what_to_do_next() {
 #[tokio::test]
 async fn unknown_waxseal_pages_are_problem_documents() {
     let client = Client::of(&FakeCluster::inactive());
-    let answer = client.get("/waxseal/v1/nosuch").await;
-    assert_eq!(answer.status, 404);
-    assert_eq!(answer.headers["content-type"], "application/problem+json");
-    assert_eq!(answer.json()["detail"], "page not found");
+    let response = client.get("/waxseal/v1/nosuch").await;
+    assert_eq!(response.status, 404);
+    assert_eq!(response.headers["content-type"], "application/problem+json");
+    assert_eq!(response.json()["detail"], "page not found");
 }
 
 #[tokio::test]
@@ -391,9 +392,9 @@ async fn health_checks_report_whether_the_node_works() {
     let cluster = FakeCluster::manager().await;
     let client = Client::of(&cluster);
     let probe = async |status: u16, state: &str| {
-        let answer = client.get("/waxseal/v1/healthz").await;
-        assert_eq!(answer.status, status, "{state}: {}", answer.text);
-        let body = answer.json();
+        let response = client.get("/waxseal/v1/healthz").await;
+        assert_eq!(response.status, status, "{state}: {}", response.text);
+        let body = response.json();
         assert_eq!(body["state"], state);
         assert_eq!(body["detail"] == "", status == 200, "{body}");
         body

@@ -29,9 +29,9 @@ fn decode_responses(recording: &str) {
     for line in recording.lines() {
         let mut exchange: Value = serde_json::from_str(line).unwrap();
         remove_placeholders(&mut exchange);
-        let answer = &exchange["answer"];
+        let response = &exchange["answer"];
         // A response that was truncated or isn't JSON is recorded as a string.
-        let is_json = answer.is_object() || answer.is_array();
+        let is_json = response.is_object() || response.is_array();
         if exchange["method"] != "GET" || exchange["status"] != 200 || !is_json {
             continue;
         }
@@ -39,9 +39,9 @@ fn decode_responses(recording: &str) {
         let route = path.split('?').next().unwrap();
         let route = crate::http::version::split(route).map_or(route, |(_, rest)| rest);
         let segments: Vec<_> = route.split('/').skip(1).collect();
-        for object in answer
+        for object in response
             .as_array()
-            .map_or(std::slice::from_ref(answer), Vec::as_slice)
+            .map_or(std::slice::from_ref(response), Vec::as_slice)
         {
             let error = match segments[..] {
                 ["nodes"] | ["nodes", _] => docker::Node::deserialize(object).err(),
@@ -101,7 +101,7 @@ recordings! {
 #[tokio::test]
 #[should_panic(expected = "exchange 1 of node 1: GET /info.Swarm.Nonesuch is missing")]
 async fn a_missing_field_is_a_difference() {
-    let answer = r#"{"Swarm": {"LocalNodeState": "inactive", "Nonesuch": 1}}"#;
+    let response = r#"{"Swarm": {"LocalNodeState": "inactive", "Nonesuch": 1}}"#;
     let line = r#"{"node": 1, "method": "GET", "path": "/info", "status": 200, "answer": "#;
-    play(&format!("{line}{answer}}}")).await;
+    play(&format!("{line}{response}}}")).await;
 }

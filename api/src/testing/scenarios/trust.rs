@@ -73,8 +73,8 @@ async fn invalid_requests_about_certificates_are_refused() {
         (json!({"node": "nobody"}), 404),
         (json!({"colour": "red"}), 400),
     ] {
-        let answer = client.post(&format!("{CERTIFICATES}/revoke"), &body).await;
-        assert_eq!(answer.status, status, "{body}: {}", answer.text);
+        let response = client.post(&format!("{CERTIFICATES}/revoke"), &body).await;
+        assert_eq!(response.status, status, "{body}: {}", response.text);
     }
     for (path, status) in [
         ("?limit=0", 400),
@@ -84,8 +84,8 @@ async fn invalid_requests_about_certificates_are_refused() {
         ("/ff", 404),
         ("/0", 400),
     ] {
-        let answer = client.get(&format!("{CERTIFICATES}{path}")).await;
-        assert_eq!(answer.status, status, "{path}: {}", answer.text);
+        let response = client.get(&format!("{CERTIFICATES}{path}")).await;
+        assert_eq!(response.status, status, "{path}: {}", response.text);
     }
     let list = client.get(&format!("{CERTIFICATES}?limit=10")).await.json();
     let valid = |one: &Value| one["standing"] != "revoked";
@@ -114,9 +114,9 @@ async fn certificates_are_selected_by_serial_prefix_or_node() {
     assert_eq!(shown["hostname"], "w");
 
     let revoke = async |body: Value| {
-        let answer = client.post(&format!("{CERTIFICATES}/revoke"), &body).await;
-        assert_eq!(answer.status, 200, "{}", answer.text);
-        answer.json()
+        let response = client.post(&format!("{CERTIFICATES}/revoke"), &body).await;
+        assert_eq!(response.status, 200, "{}", response.text);
+        response.json()
     };
     let done = revoke(json!({"serials": ["0101"], "reason": "lost"})).await;
     assert_eq!(done, json!({"revoked": [former], "cut_off": []}));
@@ -164,8 +164,8 @@ async fn a_limited_token_is_shown_once_and_revoked() {
         json!({"role": "worker", "ttl_secs": 60, "uses": 1, "cidrs": ["10.0.0.0/33"]}),
         json!({"role": "worker", "ttl_secs": 60, "uses": 1, "colour": "red"}),
     ] {
-        let answer = client.post(TOKENS, &body).await;
-        assert_eq!(answer.status, 400, "{body}: {}", answer.text);
+        let response = client.post(TOKENS, &body).await;
+        assert_eq!(response.status, 400, "{body}: {}", response.text);
     }
     assert_eq!(client.get(TOKENS).await.json(), json!([]));
 
@@ -173,9 +173,9 @@ async fn a_limited_token_is_shown_once_and_revoked() {
         "role": "worker", "ttl_secs": 60, "uses": 2, "cidrs": ["10.0.0.0/8"],
         "labels": {"for": "rack 7"},
     });
-    let answer = client.post(TOKENS, &body).await;
-    assert_eq!(answer.status, 201, "{}", answer.text);
-    let created = answer.json();
+    let response = client.post(TOKENS, &body).await;
+    assert_eq!(response.status, 201, "{}", response.text);
+    let created = response.json();
     let token = created["token"].as_str().unwrap();
     assert!(token.starts_with("SWMTKN-1-"), "{token}");
     let listed = client.get(TOKENS).await;

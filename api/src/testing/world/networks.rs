@@ -25,9 +25,9 @@ pub(in super::super) fn init_request(shown: Option<&Value>) -> InitRequest {
 /// Sets the ingress network's ID to the one in these responses.
 pub(in super::super) fn ingress<'a>(
     cluster: &FakeCluster,
-    answers: impl Iterator<Item = &'a Value>,
+    responses: impl Iterator<Item = &'a Value>,
 ) {
-    let Some(id) = answers.into_iter().find_map(ingress_id) else {
+    let Some(id) = responses.into_iter().find_map(ingress_id) else {
         return;
     };
     cluster.edit(|snapshot| {

@@ -285,12 +285,12 @@ impl<C: StoreConfig> LogStore<C> {
         &self,
         queue: impl FnOnce(Done) -> Result<(), StoreError>,
     ) -> Result<(), StoreError> {
-        let (done, answer) = oneshot::channel();
+        let (done, response) = oneshot::channel();
         queue(Box::new(move |result| {
             // The caller may have been canceled.
             let _ = done.send(result);
         }))?;
-        match answer.await {
+        match response.await {
             Ok(Ok(())) => Ok(()),
             // The underlying error is reported by `failed` and in the daemon's log.
             Ok(Err(_)) | Err(_) => Err(StoreError::Stopped),

@@ -168,8 +168,8 @@ fn waiting_appends_share_a_sync() {
             [vec![index as u8; 200]]
         );
     }
-    let answers: Vec<_> = (0..100).map(|_| receiver.recv().unwrap()).collect();
-    assert_eq!(answers, (1..=100).collect::<Vec<_>>());
+    let responses: Vec<_> = (0..100).map(|_| receiver.recv().unwrap()).collect();
+    assert_eq!(responses, (1..=100).collect::<Vec<_>>());
     let syncs = syncs.load(Ordering::Relaxed) - before;
     assert!(syncs < 20, "{syncs} syncs for 100 appends");
     drop(core);
@@ -302,8 +302,8 @@ fn a_large_append_is_split_over_several_segments() {
     let result = Arc::new(Mutex::new(None));
     let (sender, receiver) = mpsc::channel();
     let kept = result.clone();
-    let done = Box::new(move |answer: Result<(), _>| {
-        *kept.lock() = Some(answer.is_ok());
+    let done = Box::new(move |response: Result<(), _>| {
+        *kept.lock() = Some(response.is_ok());
         sender.send(()).unwrap();
     });
     core.append(&entries, Some(done)).unwrap();

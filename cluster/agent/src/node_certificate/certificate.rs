@@ -122,11 +122,14 @@ impl PreparedRequest {
             ..Default::default()
         };
         let mut node_ca = channel.node_ca();
-        let answer = call_with_timeout(request, |mut request| {
+        let response = call_with_timeout(request, |mut request| {
             announce_features(&mut request);
             node_ca.issue_node_certificate(request)
         });
-        let node_id = answer.await.map_err(CertificateError::from_status)?.node_id;
+        let node_id = response
+            .await
+            .map_err(CertificateError::from_status)?
+            .node_id;
         let chain_pem = self.wait(channel, &node_id).await?;
         Ok(IssuedChain { chain_pem })
     }
@@ -145,19 +148,19 @@ impl PreparedRequest {
                 node_id: node_id.to_owned(),
             };
             let mut node_ca = channel.node_ca();
-            let answer =
+            let response =
                 call_with_timeout(request, |request| node_ca.node_certificate_status(request));
-            let answer = match answer.await {
-                Ok(answer) => answer,
+            let response = match response.await {
+                Ok(response) => response,
                 // The call timed out, or the manager has too many open calls.
                 Err(status) if must_poll_again(&status) => continue,
                 Err(status) => return Err(CertificateError::from_status(status)),
             };
             let missing = |missing| CertificateError::Incomplete { missing };
-            let status = answer.status.ok_or_else(|| missing("status"))?;
+            let status = response.status.ok_or_else(|| missing("status"))?;
             match status.state() {
                 IssuanceState::Issued | IssuanceState::Rotate => {
-                    let certificate = answer.certificate.ok_or_else(|| missing("certificate"))?;
+                    let certificate = response.certificate.ok_or_else(|| missing("certificate"))?;
                     if certificate.csr != self.csr_pem.as_bytes() {
                         return Err(CertificateError::Superseded);
                     }
@@ -232,7 +235,7 @@ where
     let mut request = Request::new(message);
     request.set_timeout(CALL_TIMEOUT);
     match timer::timeout(CALL_TIMEOUT, send(request)).await {
-        Ok(answer) => Ok(answer?.into_inner()),
+        Ok(response) => Ok(response?.into_inner()),
         Err(_) => Err(Status::deadline_exceeded("no response within 5 s")),
     }
 }

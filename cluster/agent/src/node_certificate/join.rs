@@ -288,13 +288,13 @@ impl Joiner {
         })
     }
 
-    fn managers_from(&self, answered: &str) -> Vec<ManagerAddress> {
+    fn managers_from(&self, responded: &str) -> Vec<ManagerAddress> {
         let others = self
             .request
             .remotes
             .iter()
-            .filter(|address| *address != answered);
-        std::iter::once(answered)
+            .filter(|address| *address != responded);
+        std::iter::once(responded)
             .chain(others.map(String::as_str))
             .map(ManagerAddress::from_address)
             .collect()
@@ -311,8 +311,8 @@ pub(super) async fn fetch_root(
     let channel = ManagerChannel::dial(address, Credentials::FetchRoot).await?;
     let mut ca = channel.ca();
     let request = GetRootCaCertificateRequest {};
-    let answer = call_with_timeout(request, |request| ca.get_root_ca_certificate(request));
-    let pem = answer.await.map_err(JoinError::Call)?.certificate;
+    let response = call_with_timeout(request, |request| ca.get_root_ca_certificate(request));
+    let pem = response.await.map_err(JoinError::Call)?.certificate;
     token.check_bundle(&pem)?;
     let stock_manager = compare_clocks(&channel, version, clock).await?;
     let trust = TrustBundle::from_pem(&pem, clock.now()).map_err(from_root_error)?;
@@ -339,12 +339,12 @@ async fn compare_clocks(
         features: FEATURES.iter().map(ToString::to_string).collect(),
     };
     let mut hello = channel.hello();
-    let answer = match call_with_timeout(request, |request| hello.greet(request)).await {
-        Ok(answer) => answer,
+    let response = match call_with_timeout(request, |request| hello.greet(request)).await {
+        Ok(response) => response,
         Err(status) if status.code() == Code::Unimplemented => return Ok(true),
         Err(status) => return Err(JoinError::Call(status)),
     };
-    let remote = answer.server_time.and_then(|time| date_time(&time));
+    let remote = response.server_time.and_then(|time| date_time(&time));
     match remote.and_then(|remote| describe_skew(clock.now(), remote)) {
         Some(skew) => Err(JoinError::Clock { skew }),
         None => Ok(false),

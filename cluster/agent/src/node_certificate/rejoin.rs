@@ -378,10 +378,10 @@ async fn fetch_root_path(
         held: held.digest().as_bytes().to_vec(),
     };
     let mut root_path = channel.root_path();
-    let answer = call_with_timeout(request, |request| root_path.path(request)).await;
-    let answer = answer.map_err(from_status)?;
+    let response = call_with_timeout(request, |request| root_path.path(request)).await;
+    let response = response.map_err(from_status)?;
     let (rules, now) = (tls.issuer_rules(), tls.clock().now());
-    let trust = follow_root_path(&held, &answer.steps, &answer.root, &rules, now)?;
+    let trust = follow_root_path(&held, &response.steps, &response.root, &rules, now)?;
     Ok(Arc::new(trust))
 }
 
@@ -415,8 +415,8 @@ pub(super) async fn prove(
         hostname: context.facts.hostname.clone(),
     };
     let mut reclaim = channel.reclaim();
-    let answer = call_with_timeout(request, |request| reclaim.reclaim(request)).await;
-    answer.map_err(from_status)
+    let response = call_with_timeout(request, |request| reclaim.reclaim(request)).await;
+    response.map_err(from_status)
 }
 
 pub(super) fn issued_chain(outcome: Option<Outcome>) -> Result<IssuedChain, RejoinError> {

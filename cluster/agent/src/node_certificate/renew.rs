@@ -542,8 +542,8 @@ async fn check(
     }
     let mut ca = channel.ca();
     let request = GetRootCaCertificateRequest {};
-    let answer = call_with_timeout(request, |request| ca.get_root_ca_certificate(request));
-    let pem = answer.await.map_err(RenewError::Call)?.certificate;
+    let response = call_with_timeout(request, |request| ca.get_root_ca_certificate(request));
+    let pem = response.await.map_err(RenewError::Call)?.certificate;
     let newer = Arc::new(TrustBundle::from_pem(&pem, now)?);
     context.check_own_certificate(&newer)?;
     Ok((chain.check(prepared, &newer, now)?, newer))

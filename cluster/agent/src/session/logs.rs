@@ -62,7 +62,7 @@ pub(crate) async fn serve(
         .listen_subscriptions(ListenSubscriptionsRequest {})
         .await;
     let mut messages = match listening {
-        Ok(answer) => answer.into_inner(),
+        Ok(response) => response.into_inner(),
         Err(status) => return ignore_unimplemented(status).await,
     };
     // Dropping the set aborts the calls, so they end with the session.

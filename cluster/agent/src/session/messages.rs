@@ -229,8 +229,8 @@ async fn follow_role(context: &AgentContext, channel: &ManagerChannel, node: &No
 /// Returns true for a stock manager, which doesn't implement Waxseal's `Hello`.
 pub(crate) async fn is_stock(channel: &ManagerChannel) -> bool {
     let mut hello = channel.hello();
-    let answer = call_with_timeout(HelloRequest::default(), |request| hello.greet(request)).await;
-    matches!(answer, Err(status) if status.code() == Code::Unimplemented)
+    let response = call_with_timeout(HelloRequest::default(), |request| hello.greet(request)).await;
+    matches!(response, Err(status) if status.code() == Code::Unimplemented)
 }
 
 fn follow_node(context: &AgentContext, node: Node) {

@@ -319,7 +319,7 @@ async fn send_heartbeats(
             is_released: context.tls.floor().link.is_none(),
         };
         let mut dispatcher = channel.dispatcher();
-        let answer = call_with_timeout(request, |mut request| {
+        let response = call_with_timeout(request, |mut request| {
             announce_time(&mut request, context.now());
             dispatcher.heartbeat(request)
         })
@@ -329,11 +329,11 @@ async fn send_heartbeats(
             status,
         })?;
         context.status.send_if_modified(|status| {
-            status.ahead_millis = answer.ahead_millis;
+            status.ahead_millis = response.ahead_millis;
             // The offset varies with every heartbeat, and nothing waits for it to change.
             false
         });
-        let period = answer
+        let period = response
             .period
             .and_then(|period| Duration::try_from(period).ok());
         let period = period
@@ -361,8 +361,8 @@ async fn follow_assignments(
     let request = AssignmentsRequest {
         session_id: session_id.to_owned(),
     };
-    let answer = channel.dispatcher().assignments(request).await;
-    let mut messages = answer.map_err(failed)?.into_inner();
+    let response = channel.dispatcher().assignments(request).await;
+    let mut messages = response.map_err(failed)?.into_inner();
     let mut stream = AssignmentStream::default();
     let mut saved = None;
     while let Some(message) = messages.message().await.map_err(failed)? {

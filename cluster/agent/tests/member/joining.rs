@@ -127,16 +127,16 @@ async fn a_certificate_of_another_root_is_refused() {
 #[tokio::test]
 async fn an_answer_for_another_request_is_refused() {
     let manager = Manager::start().await;
-    manager.with(|behaviour| behaviour.foreign_answers = 1);
+    manager.with(|behaviour| behaviour.foreign_responses = 1);
     let joined = join_with(&manager, &manager.token).await.unwrap();
-    assert_eq!(manager.with(|behaviour| behaviour.foreign_answers), 0);
+    assert_eq!(manager.with(|behaviour| behaviour.foreign_responses), 0);
     assert_eq!(joined.credentials.identity().node_id, "node");
 }
 
 #[tokio::test]
 async fn a_good_token_gives_an_identity() {
     let manager = Manager::start().await;
-    manager.with(|behaviour| behaviour.pending_answers = 1);
+    manager.with(|behaviour| behaviour.pending_responses = 1);
     let joined = join_with(&manager, &manager.token).await.unwrap();
     let identity = joined.credentials.identity();
     assert_eq!(
@@ -156,8 +156,8 @@ async fn a_good_token_gives_an_identity() {
 async fn a_lost_answer_repeats_the_same_request() {
     let manager = Manager::start().await;
     manager.with(|behaviour| {
-        behaviour.lost_answers = 1;
-        behaviour.full_answers = 2;
+        behaviour.lost_responses = 1;
+        behaviour.full_responses = 2;
     });
     join_with(&manager, &manager.token).await.unwrap();
     let requests = manager.with(|behaviour| behaviour.requests.clone());

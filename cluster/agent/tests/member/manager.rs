@@ -55,17 +55,17 @@ pub(crate) struct Behaviour {
     /// Offset added to the time that the manager reports.
     pub(crate) clock_offset: time::Duration,
     /// Number of initial certificate polls that return PENDING.
-    pub(crate) pending_answers: usize,
+    pub(crate) pending_responses: usize,
     /// Number of initial certificate polls that are rejected because too many are open.
-    pub(crate) full_answers: usize,
+    pub(crate) full_responses: usize,
     /// Number of join responses that are lost after the manager has recorded the node.
-    pub(crate) lost_answers: usize,
+    pub(crate) lost_responses: usize,
     /// The certificate requests received so far.
     pub(crate) requests: Vec<Vec<u8>>,
     /// If set, certificate requests are handled only while this semaphore has a permit.
     pub(crate) gate: Option<Arc<tokio::sync::Semaphore>>,
     /// Number of initial certificate polls that return the result of a different request.
-    pub(crate) foreign_answers: usize,
+    pub(crate) foreign_responses: usize,
     /// If set, sessions are rejected with this status.
     pub(crate) refusal: Option<Status>,
     /// The node object in the first message of each session.
@@ -270,12 +270,12 @@ impl Behaviour {
             role: Role::Worker,
             signer: None,
             clock_offset: time::Duration::ZERO,
-            pending_answers: 0,
-            full_answers: 0,
-            lost_answers: 0,
+            pending_responses: 0,
+            full_responses: 0,
+            lost_responses: 0,
             requests: Vec::new(),
             gate: None,
-            foreign_answers: 0,
+            foreign_responses: 0,
             refusal: None,
             node: None,
             root_ca: None,
@@ -485,8 +485,8 @@ impl NodeCa for Services {
         let (role, serial) = (state.role, state.serial);
         let pem = sign(root, &message.csr, &node_id, role, serial, self.clock.now());
         state.issued.insert(node_id.clone(), (message.csr, pem));
-        if state.lost_answers > 0 {
-            state.lost_answers -= 1;
+        if state.lost_responses > 0 {
+            state.lost_responses -= 1;
             return Err(Status::unavailable("lost"));
         }
         Ok(Response::new(IssueNodeCertificateResponse {
@@ -500,7 +500,7 @@ impl NodeCa for Services {
         request: Request<NodeCertificateStatusRequest>,
     ) -> Result<Response<NodeCertificateStatusResponse>, Status> {
         let mut state = self.state.lock();
-        let answer = |issuance: IssuanceState, csr: Vec<u8>, pem: Vec<u8>| {
+        let respond = |issuance: IssuanceState, csr: Vec<u8>, pem: Vec<u8>| {
             let status = IssuanceStatus {
                 state: issuance.into(),
                 err: String::new(),
@@ -523,19 +523,19 @@ impl NodeCa for Services {
             .get(&node_id)
             .cloned()
             .ok_or_else(|| Status::not_found("no node"))?;
-        if state.pending_answers > 0 {
-            state.pending_answers -= 1;
-            return answer(IssuanceState::Pending, csr, Vec::new());
+        if state.pending_responses > 0 {
+            state.pending_responses -= 1;
+            return respond(IssuanceState::Pending, csr, Vec::new());
         }
-        if state.full_answers > 0 {
-            state.full_answers -= 1;
+        if state.full_responses > 0 {
+            state.full_responses -= 1;
             return Err(Status::resource_exhausted("too many calls are held"));
         }
-        if state.foreign_answers > 0 {
-            state.foreign_answers -= 1;
-            return answer(IssuanceState::Issued, b"another".to_vec(), pem);
+        if state.foreign_responses > 0 {
+            state.foreign_responses -= 1;
+            return respond(IssuanceState::Issued, b"another".to_vec(), pem);
         }
-        answer(IssuanceState::Issued, csr, pem)
+        respond(IssuanceState::Issued, csr, pem)
     }
 }
 

@@ -154,7 +154,7 @@ pub(super) async fn post(
         url: peer_text(&ExternalCa::masked_url(url)),
         problem: peer_text(&problem),
     };
-    let answered = tokio::time::timeout_at(deadline, async {
+    let responded = tokio::time::timeout_at(deadline, async {
         let endpoint = Endpoint::parse(url).map_err(failed)?;
         let request = endpoint.request(body);
         let request = request.map_err(|error| failed(error.to_string()))?;
@@ -169,7 +169,7 @@ pub(super) async fn post(
         })?;
         Ok((status, body))
     });
-    answered.await.map_err(|_| failed(timeout_message()))?
+    responded.await.map_err(|_| failed(timeout_message()))?
 }
 
 fn timeout_message() -> String {

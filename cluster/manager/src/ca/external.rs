@@ -74,7 +74,7 @@ impl ExternalError {
     }
 
     /// Returns true if the CA or a proxy responded, so the error may be specific to the request.
-    pub(super) fn is_answer(&self) -> bool {
+    pub(super) fn is_response(&self) -> bool {
         matches!(self, ExternalError::Protocol(_))
     }
 }
@@ -160,8 +160,8 @@ impl ExternalSigner {
     ) -> Result<T, ExternalError> {
         let mut last = ExternalError::NoUrls;
         for url in &self.urls {
-            let answer = post(&self.tls, url, body.clone()).await;
-            let taken = answer.and_then(|(status, body)| {
+            let response = post(&self.tls, url, body.clone()).await;
+            let taken = response.and_then(|(status, body)| {
                 let pem = read_response(status, &body).map_err(|it| without_echo(it, url))?;
                 Ok(accept(&pem)?)
             });

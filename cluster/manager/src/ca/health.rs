@@ -119,11 +119,11 @@ impl Health {
                 Err(NotSigned::Later)
             }
             // A rejection still shows that the CA is working.
-            answered => {
-                if self.answered(node_id, signer.urls()) && has_recorded_failure(core) {
+            responded => {
+                if self.responded(node_id, signer.urls()) && has_recorded_failure(core) {
                     record_ca_health(core, None).await;
                 }
-                answered.map_err(|error| NotSigned::Failed(error.to_string()))
+                responded.map_err(|error| NotSigned::Failed(error.to_string()))
             }
         }
     }
@@ -195,7 +195,7 @@ impl Health {
         let is_alone = known
             .as_ref()
             .is_none_or(|known| known.only.as_deref() == Some(node_id));
-        let only = (is_alone && error.is_answer()).then(|| node_id.to_owned());
+        let only = (is_alone && error.is_response()).then(|| node_id.to_owned());
         let text = match &only {
             Some(node_id) => format!("for node {node_id}: {error}"),
             None => error.to_string(),
@@ -215,7 +215,7 @@ impl Health {
 
     /// Records that the external CA responded for `node_id`. Returns true if the CA is working
     /// again.
-    fn answered(&self, node_id: &str, urls: &[String]) -> bool {
+    fn responded(&self, node_id: &str, urls: &[String]) -> bool {
         let mut known = self.known.lock();
         if known.urls != urls {
             return false;
@@ -281,7 +281,7 @@ mod tests {
         assert_eq!(health.pause("a"), Some(LONGEST_PAUSE));
         health.due().await;
         assert!(health.pause("a").is_none(), "it is due");
-        assert!(health.answered("b", &[]));
+        assert!(health.responded("b", &[]));
         assert!(health.known.lock().trouble.is_none());
     }
 
@@ -315,7 +315,7 @@ mod tests {
         assert!(text.starts_with("for node a: "), "{text}");
         assert!(health.pause("a").is_some());
         assert!(health.pause("b").is_none());
-        assert!(!health.answered("b", &[]), "the trouble with a stays");
+        assert!(!health.responded("b", &[]), "the trouble with a stays");
         health.fail("a", &[], &broken()).unwrap();
         assert!(health.pause("b").is_none());
         // If two different requests fail, the CA is at fault.

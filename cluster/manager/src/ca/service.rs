@@ -654,11 +654,11 @@ impl node_ca_server::NodeCa for NodeCaService {
         // status immediately and retries.
         let place = places.try_acquire();
         let hold = place.as_ref().map_or(Duration::ZERO, |_| STATUS_TIMEOUT);
-        let answer = self.0.wait_final(&node_id, hold).await?;
-        let state = answer.status.as_ref().map(IssuanceStatus::state);
+        let response = self.0.wait_final(&node_id, hold).await?;
+        let state = response.status.as_ref().map(IssuanceStatus::state);
         if state == Some(IssuanceState::Failed) {
             withdraw::remove_rejected_join(core, &node_id).await;
         }
-        Ok(Response::new(answer))
+        Ok(Response::new(response))
     }
 }

@@ -42,11 +42,11 @@ impl Core {
         let asked = Instant::now();
         let state = self.state.read();
         let begun = Instant::now();
-        let answer = read(&state);
+        let result = read(&state);
         drop(state);
         self.timings.lookups.record(begun.elapsed());
         self.timings.reads.record(asked.elapsed());
-        answer
+        result
     }
 
     /// Makes a command durable and applies it. The command is encoded before the future is created,

@@ -297,9 +297,9 @@ mod tests {
         async fn add(&self, to: &Reports, reports: Vec<TaskReport>) -> Written {
             let commands = self.commands.clone();
             to.add(reports, PAUSE, &self.tasks, move |command| {
-                let (answer, answered) = oneshot::channel();
-                commands.send((command, answer)).unwrap();
-                async move { answered.await.unwrap() }
+                let (response, responded) = oneshot::channel();
+                commands.send((command, response)).unwrap();
+                async move { responded.await.unwrap() }
             })
             .await
         }
@@ -310,14 +310,14 @@ mod tests {
         let reports = Reports::default();
         let (writer, mut commands) = Writer::new();
         let (failed, ()) = tokio::join!(writer.add(&reports, vec![report("a")]), async {
-            let (_, answer) = commands.recv().await.unwrap();
-            answer.send(Err(ProposeError::NoLeader)).unwrap();
+            let (_, response) = commands.recv().await.unwrap();
+            response.send(Err(ProposeError::NoLeader)).unwrap();
         });
         assert!(matches!(failed, Err(ProposeError::NoLeader)));
         let (written, ()) = tokio::join!(writer.add(&reports, vec![report("b")]), async {
-            let (command, answer) = commands.recv().await.unwrap();
+            let (command, response) = commands.recv().await.unwrap();
             assert_eq!(command, [report("b")]);
-            answer.send(Ok(())).unwrap();
+            response.send(Ok(())).unwrap();
         });
         written.unwrap();
     }
@@ -330,11 +330,11 @@ mod tests {
         assert!(futures::poll!(&mut gone).is_pending());
         let mut stays = Box::pin(writer.add(&reports, vec![report("b")]));
         assert!(futures::poll!(&mut stays).is_pending());
-        let (command, answer) = commands.recv().await.unwrap();
+        let (command, response) = commands.recv().await.unwrap();
         assert_eq!(command.len(), 2);
         drop(gone);
         assert!(futures::poll!(&mut stays).is_pending(), "not written yet");
-        answer.send(Ok(())).unwrap();
+        response.send(Ok(())).unwrap();
         stays.await.unwrap();
     }
 
@@ -348,9 +348,9 @@ mod tests {
             writer.add(&reports, vec![running.clone()]),
             writer.add(&reports, many),
             async {
-                let (command, answer) = commands.recv().await.unwrap();
+                let (command, response) = commands.recv().await.unwrap();
                 assert_eq!(command, [running]);
-                answer.send(Ok(())).unwrap();
+                response.send(Ok(())).unwrap();
             }
         );
         first.unwrap();
@@ -368,19 +368,19 @@ mod tests {
             report.status.as_mut().unwrap().message.clone_from(&text);
             report
         });
-        let answering = async {
+        let responding = async {
             let (mut seen, mut count) = (0, 0);
             while seen < 1_000 {
-                let (command, answer) = commands.recv().await.unwrap();
+                let (command, response) = commands.recv().await.unwrap();
                 let bytes: usize = command.iter().map(Message::encoded_len).sum();
                 assert!(bytes <= COMMAND_BYTES, "{bytes}");
                 seen += command.len();
                 count += 1;
-                answer.send(Ok(())).unwrap();
+                response.send(Ok(())).unwrap();
             }
             count
         };
-        let (written, count) = tokio::join!(writer.add(&reports, many.collect()), answering);
+        let (written, count) = tokio::join!(writer.add(&reports, many.collect()), responding);
         written.unwrap();
         assert!(count > 5, "{count}");
         assert_eq!(start.elapsed(), PAUSE * (count - 1));
@@ -423,21 +423,21 @@ mod tests {
         let (writer, mut commands) = Writer::new();
         let start = Instant::now();
         let first = writer.add(&reports, vec![report("first")]);
-        let answer_one = async {
-            let (command, answer) = commands.recv().await.unwrap();
-            answer.send(Ok(())).unwrap();
+        let respond_once = async {
+            let (command, response) = commands.recv().await.unwrap();
+            response.send(Ok(())).unwrap();
             command.len()
         };
-        let (written, count) = tokio::join!(first, answer_one);
+        let (written, count) = tokio::join!(first, respond_once);
         written.unwrap();
         assert_eq!((count, start.elapsed()), (1, Duration::ZERO), "at once");
         let calls = (0..10).map(|n| writer.add(&reports, vec![report(&n.to_string())]));
-        let answer_all = async {
-            let (command, answer) = commands.recv().await.unwrap();
-            answer.send(Ok(())).unwrap();
+        let respond_to_all = async {
+            let (command, response) = commands.recv().await.unwrap();
+            response.send(Ok(())).unwrap();
             command.len()
         };
-        let (written, count) = tokio::join!(futures::future::join_all(calls), answer_all);
+        let (written, count) = tokio::join!(futures::future::join_all(calls), respond_to_all);
         assert!(written.into_iter().all(|written| written.is_ok()));
         assert_eq!((count, start.elapsed()), (10, PAUSE), "together");
     }
@@ -456,9 +456,9 @@ mod tests {
             let mut adding = Box::pin(writer.add(&reports, vec![report("t1")]));
             assert!(futures::poll!(&mut adding).is_pending());
             assert!(is_kept(), "queued");
-            let (_, answer) = commands.recv().await.unwrap();
+            let (_, response) = commands.recv().await.unwrap();
             assert!(is_kept(), "being written");
-            answer.send(outcome).unwrap();
+            response.send(outcome).unwrap();
             assert_eq!(adding.await.is_err(), is_kept());
         }
     }

@@ -228,14 +228,14 @@ mod tests {
         let own = world.state.cluster().unwrap().incarnation;
         let verifier = desk.verifier(world);
         let manager = desk.credentials(CLUSTER, "m1", Role::Manager);
-        let answer = |incarnation| {
+        let respond = |incarnation| {
             let claim = RelayClaim {
                 chain: &[],
                 incarnation,
             };
             verifier.verify(manager.identity(), &claim).is_ok()
         };
-        assert!(answer(0) && answer(own));
-        assert!(!answer(own + 1));
+        assert!(respond(0) && respond(own));
+        assert!(!respond(own + 1));
     }
 }

@@ -92,7 +92,7 @@ impl control_server::Control for ControlService {
         let (selector, options) = (selector.unwrap_or_default(), options.unwrap_or_default());
         let lines = leading.subscriptions.subscribe(selector, options);
         let lines = lines.map_err(|error| Status::resource_exhausted(error.to_string()))?;
-        let answers = lines.map(|batch| match batch {
+        let responses = lines.map(|batch| match batch {
             Ok(messages) => Ok(LogsResponse {
                 messages,
                 incomplete_nodes: Vec::new(),
@@ -103,7 +103,7 @@ impl control_server::Control for ControlService {
             }),
             Err(IncompleteLogs::Interrupted) => Err(not_leader_status()),
         });
-        Ok(Response::new(Box::pin(answers)))
+        Ok(Response::new(Box::pin(responses)))
     }
 
     async fn unlock_key(

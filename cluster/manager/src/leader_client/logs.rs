@@ -46,9 +46,9 @@ pub(super) async fn from(
     };
     let mut control = leader.channel.control();
     let asking = control.logs(request);
-    let answer = leader.over.run_until_cancelled(asking).await;
-    let answers = match answer {
-        Some(Ok(answer)) => answer.into_inner(),
+    let response = leader.over.run_until_cancelled(asking).await;
+    let responses = match response {
+        Some(Ok(response)) => response.into_inner(),
         None => return Err(LogsError::NoLeader),
         Some(Err(status)) => {
             return Err(match status.code() {
@@ -63,7 +63,7 @@ pub(super) async fn from(
     let (lines, receiver) = LinesSender::channel();
     tasks.spawn(async move {
         let missing_nodes = tokio::select! {
-            missing_nodes = pump(answers, &lines) => missing_nodes,
+            missing_nodes = pump(responses, &lines) => missing_nodes,
             () = leader.over.cancelled() => None,
             // Dropping the stream notifies the leader, which notifies the nodes.
             () = lines.batches.closed() => None,
@@ -129,13 +129,13 @@ where
 
 /// Forwards the leader's lines. Returns the nodes whose output is missing, or `None` if the stream
 /// was interrupted.
-async fn pump(mut answers: Streaming<LogsResponse>, lines: &LinesSender) -> Option<Vec<String>> {
-    while let Some(answer) = answers.message().await.ok()? {
-        if !answer.messages.is_empty() {
-            lines.batches.send(answer.messages).await.ok()?;
+async fn pump(mut responses: Streaming<LogsResponse>, lines: &LinesSender) -> Option<Vec<String>> {
+    while let Some(response) = responses.message().await.ok()? {
+        if !response.messages.is_empty() {
+            lines.batches.send(response.messages).await.ok()?;
         }
-        if !answer.incomplete_nodes.is_empty() {
-            return Some(answer.incomplete_nodes);
+        if !response.incomplete_nodes.is_empty() {
+            return Some(response.incomplete_nodes);
         }
     }
     Some(Vec::new())
@@ -168,10 +168,10 @@ mod tests {
         let (old_leader, first) = LinesSender::channel();
         let (new_leader, second) = LinesSender::channel();
         // At first there is no leader yet.
-        let answers = Mutex::new(vec![Ok(second), Err(LogsError::NoLeader)]);
+        let responses = Mutex::new(vec![Ok(second), Err(LogsError::NoLeader)]);
         let subscribe = move |options: LogSubscriptionOptions| {
             assert_eq!((options.since, options.tail), (None, 0));
-            std::future::ready(answers.lock().pop().unwrap())
+            std::future::ready(responses.lock().pop().unwrap())
         };
         let options = LogSubscriptionOptions {
             follow: true,

@@ -486,7 +486,7 @@ impl LeaderClient {
         let mut control = leader.channel.control();
         let asking = time::timeout(LEADER_TIMEOUT, control.read_index(request));
         match leader.over.run_until_cancelled(asking).await? {
-            Ok(Ok(answer)) => Some(answer.into_inner().version),
+            Ok(Ok(response)) => Some(response.into_inner().version),
             Ok(Err(status)) => {
                 tracing::debug!(%status, "the leader did not report its version");
                 None

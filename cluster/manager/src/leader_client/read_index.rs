@@ -27,7 +27,7 @@ pub(crate) struct SharedRequests {
 /// A request and the version that it returned.
 #[derive(Debug, Default)]
 struct SharedRequest {
-    answer: OnceLock<Option<u64>>,
+    response: OnceLock<Option<u64>>,
 }
 
 impl SharedRequests {
@@ -36,13 +36,13 @@ impl SharedRequests {
     pub(crate) async fn ask(&self, question: impl Future<Output = Option<u64>>) -> Option<u64> {
         let round = Arc::clone(self.next.lock().get_or_insert_default());
         let _asking = self.asking.lock().await;
-        if let Some(answer) = round.answer.get() {
-            return *answer;
+        if let Some(response) = round.response.get() {
+            return *response;
         }
         // Later readers may need a newer version than this request returns.
         self.next.lock().take_if(|next| Arc::ptr_eq(next, &round));
-        let answer = question.await;
-        *round.answer.get_or_init(|| answer)
+        let response = question.await;
+        *round.response.get_or_init(|| response)
     }
 }
 

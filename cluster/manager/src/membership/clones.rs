@@ -134,7 +134,7 @@ impl Replica {
             addr: String::new(),
         };
         match timeout(REPLY_TIMEOUT, channel.raft().probe(request)).await {
-            Ok(Ok(answer)) => Ok(Some(answer.into_inner().process)),
+            Ok(Ok(response)) => Ok(Some(response.into_inner().process)),
             // A host responded, but it isn't currently that member.
             Ok(Err(status)) if is_refusal(&status) => Ok(None),
             Ok(Err(_)) | Err(_) => Err(Status::unavailable(format!(

@@ -150,13 +150,13 @@ impl Replica {
             feature_level,
         };
         let mut client = channel.raft();
-        let answer = match step {
+        let response = match step {
             JoinStep::Learner => time::timeout(JOIN_TIMEOUT, client.learn(request)).await,
             JoinStep::Voter => time::timeout(JOIN_TIMEOUT, client.join(request)).await,
         };
-        let answer =
-            answer.map_err(|_| Status::deadline_exceeded("the manager did not respond"))??;
-        answer
+        let response =
+            response.map_err(|_| Status::deadline_exceeded("the manager did not respond"))??;
+        response
             .into_inner()
             .answer
             .ok_or_else(|| Status::internal("the response is empty"))
@@ -237,8 +237,8 @@ impl Replica {
                         continue;
                     }
                     // The other manager may have addresses that we don't.
-                    if let Ok(answer) = self.probe(member.raft_id).await {
-                        for other in answer.members {
+                    if let Ok(response) = self.probe(member.raft_id).await {
+                        for other in response.members {
                             let is_other = other.raft_id != member.raft_id;
                             if is_other && !is_on_record(&other) {
                                 self.peers.override_address(other.raft_id, &other.addr);
@@ -289,8 +289,8 @@ impl Replica {
                 header: Some(self.me.header(raft_id)),
                 addr: self.me.addr.clone(),
             };
-            let answer = channel.raft().probe(request).await;
-            answer.map_err(|status| unreachable(status.message().to_owned()))?;
+            let response = channel.raft().probe(request).await;
+            response.map_err(|status| unreachable(status.message().to_owned()))?;
             self.peers.override_address(raft_id, addr);
             Ok(())
         })

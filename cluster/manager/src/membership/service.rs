@@ -199,8 +199,8 @@ impl raft_server::Raft for RaftService {
         let moved = request.into_inner();
         let addr = validate_addr(&moved.addr)?;
         let arrival = arrival(moved.header, identity, addr, host);
-        let answer = self.replica.update_address(&self.core, arrival);
-        answer.await.map(Response::new)
+        let response = self.replica.update_address(&self.core, arrival);
+        response.await.map(Response::new)
     }
 }
 

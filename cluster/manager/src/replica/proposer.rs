@@ -161,17 +161,17 @@ impl Writer {
         if self.is_stalled.load(Ordering::Relaxed) {
             let reason = QUORUM_CANNOT_STORE.to_owned();
             let error = ProposeError::NoSpace { reason };
-            return batch.answer_all(|_| Rejected::Failed(error.clone()));
+            return batch.respond_to_all(|_| Rejected::Failed(error.clone()));
         }
         let payload = match self.payload(&batch.commands) {
             Ok(payload) => payload,
             Err(ProposeError::NoSpace { reason }) if self.raft.disk_space.report_full() => {
-                return batch.answer_all(|command| Rejected::NoRoom {
+                return batch.respond_to_all(|command| Rejected::NoRoom {
                     command,
                     reason: reason.clone(),
                 });
             }
-            Err(error) => return batch.answer_all(|_| Rejected::Failed(error.clone())),
+            Err(error) => return batch.respond_to_all(|_| Rejected::Failed(error.clone())),
         };
         let (begun, timings) = (Instant::now(), Arc::clone(&self.timings));
         let mut writing =
@@ -182,19 +182,19 @@ impl Writer {
             written = &mut writing => {
                 // Lets callers detect that the entry was written to a deleted file.
                 let _ = self.raft.log.check_place();
-                batch.answer(written);
+                batch.respond(written);
             }
             _ = self.leader.wait_for(|leader| leader != leadership) => {
                 self.tasks.spawn(async move {
                     match time::timeout(OUTCOME_TIMEOUT, writing).await {
-                        Ok(written) => batch.answer(written),
-                        Err(_) => batch.answer_all(Rejected::Unknown),
+                        Ok(written) => batch.respond(written),
+                        Err(_) => batch.respond_to_all(Rejected::Unknown),
                     }
                 });
             }
             () = time::sleep(COMMIT_TIMEOUT) => {
                 tracing::warn!("{QUORUM_CANNOT_STORE}");
-                batch.answer_all(Rejected::Unknown);
+                batch.respond_to_all(Rejected::Unknown);
                 self.is_stalled.store(true, Ordering::Relaxed);
                 let (is_stalled, leadership) = (Arc::clone(&self.is_stalled), leadership.clone());
                 self.tasks.spawn(async move {
@@ -235,7 +235,7 @@ struct Batch {
 }
 
 impl Batch {
-    fn answer(self, written: Result<Outcomes, WriteError>) {
+    fn respond(self, written: Result<Outcomes, WriteError>) {
         match written {
             Ok(outcomes) => {
                 for (reply, outcome) in self.replies.into_iter().zip(outcomes) {
@@ -245,14 +245,14 @@ impl Batch {
                 }
             }
             Err(WriteError::Stopped) => {
-                self.answer_all(|_| Rejected::Failed(ProposeError::Stopped))
+                self.respond_to_all(|_| Rejected::Failed(ProposeError::Stopped))
             }
-            Err(WriteError::NotLeader) => self.answer_all(Rejected::NotProposed),
-            Err(WriteError::Unknown) => self.answer_all(Rejected::Unknown),
+            Err(WriteError::NotLeader) => self.respond_to_all(Rejected::NotProposed),
+            Err(WriteError::Unknown) => self.respond_to_all(Rejected::Unknown),
         }
     }
 
-    fn answer_all(self, rejected: impl Fn(Wiped) -> Rejected) {
+    fn respond_to_all(self, rejected: impl Fn(Wiped) -> Rejected) {
         for (reply, command) in self.replies.into_iter().zip(self.commands) {
             let _ = reply.send(Err(rejected(command)));
         }

@@ -26,8 +26,8 @@ fn csr() -> Vec<u8> {
 
 /// Makes each call as a member and returns the status codes.
 async fn codes(channel: &ManagerChannel) -> Vec<(&'static str, Code)> {
-    fn code<T>(answer: Result<T, Status>) -> Code {
-        answer.map_or_else(|status| status.code(), |_| Code::Ok)
+    fn code<T>(response: Result<T, Status>) -> Code {
+        response.map_or_else(|status| status.code(), |_| Code::Ok)
     }
     let session_id = String::new;
     let mut dispatcher = channel.dispatcher();
@@ -212,8 +212,8 @@ async fn a_join_is_signed_once_and_only_the_joiner_sees_its_status() {
         node_id: node_id.to_owned(),
     };
     let mut ca = joiner.node_ca();
-    let answer = ca.node_certificate_status(status(&node_id)).await.unwrap();
-    let certificate = answer.into_inner().certificate.unwrap();
+    let response = ca.node_certificate_status(status(&node_id)).await.unwrap();
+    let certificate = response.into_inner().certificate.unwrap();
     assert!(!certificate.certificate.is_empty());
     assert_eq!(certificate.cn, node_id);
     // After ten minutes, callers without a certificate can no longer get the status.

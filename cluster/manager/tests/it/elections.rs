@@ -78,8 +78,8 @@ async fn a_restarted_manager_without_answers_does_not_vote() {
     };
     // Wait longer than the timeout for unresponsive members.
     tokio::time::sleep(Duration::from_secs(5)).await;
-    let answer = channel.raft().poll(poll).await.unwrap();
-    assert!(!answer.into_inner().granted);
+    let response = channel.raft().poll(poll).await.unwrap();
+    assert!(!response.into_inner().granted);
     group.start(1, Start::Resume).await.unwrap();
     group.write("two").await;
     group.end().await;

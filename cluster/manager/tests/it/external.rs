@@ -161,8 +161,8 @@ pub(crate) async fn ask(world: &World, manager: &Manager) -> (String, NodeKey) {
         ..Default::default()
     };
     let joiner = world.joiner(manager).await;
-    let answer = joiner.node_ca().issue_node_certificate(request).await;
-    (answer.unwrap().into_inner().node_id, key)
+    let response = joiner.node_ca().issue_node_certificate(request).await;
+    (response.unwrap().into_inner().node_id, key)
 }
 
 pub(crate) async fn certificate(world: &World, manager: &Manager, node_id: &str) -> Certificate {
@@ -171,8 +171,8 @@ pub(crate) async fn certificate(world: &World, manager: &Manager, node_id: &str)
         node_id: node_id.to_owned(),
     };
     let mut node_ca = joiner.node_ca();
-    let answer = timeout(DEADLINE, node_ca.node_certificate_status(request));
-    answer
+    let response = timeout(DEADLINE, node_ca.node_certificate_status(request));
+    response
         .await
         .unwrap()
         .unwrap()

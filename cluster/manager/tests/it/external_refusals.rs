@@ -12,7 +12,7 @@ use waxseal_wire::swarmkit::IssueNodeCertificateRequest;
 
 use crate::{
     external::{ask, certificate, eventually, found, state, trouble},
-    mock_ca::{Answer, MockCa},
+    mock_ca::{MockCa, Reply},
     support::{World, add_worker},
 };
 
@@ -34,7 +34,7 @@ fn is_issued(manager: &Manager, node_id: &str) -> bool {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_request_that_the_ca_refuses_ends_and_the_others_are_signed() {
     let (world, ca, manager) = world().await;
-    ca.answers(Answer::Refuse);
+    ca.responds(Reply::Refuse);
     let (refused, _) = ask(&world, &manager).await;
     let status = certificate(&world, &manager, &refused)
         .await
@@ -44,7 +44,7 @@ async fn a_request_that_the_ca_refuses_ends_and_the_others_are_signed() {
     assert!(status.err.contains("cannot parse URI"), "{}", status.err);
     let is_gone = manager.read(|all| all.node(&refused).is_none());
     assert!(is_gone, "nothing is left of it once the node knows");
-    ca.answers(Answer::Sign);
+    ca.responds(Reply::Sign);
     let (signed, _) = ask(&world, &manager).await;
     let signed = certificate(&world, &manager, &signed).await;
     assert_eq!(state(&signed), IssuanceState::Issued);
@@ -55,10 +55,10 @@ async fn a_request_that_the_ca_refuses_ends_and_the_others_are_signed() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_request_that_the_ca_fails_on_does_not_delay_others() {
     let (world, ca, manager) = world().await;
-    ca.answers(Answer::Fail);
+    ca.responds(Reply::Fail);
     let (broken, _) = ask(&world, &manager).await;
-    ca.answers_for(&broken, Answer::Fail);
-    ca.answers(Answer::Sign);
+    ca.responds_for(&broken, Reply::Fail);
+    ca.responds(Reply::Sign);
     eventually("the trouble is on record", || trouble(&manager).is_some()).await;
     for _ in 0..5 {
         let begin = Instant::now();
@@ -71,7 +71,7 @@ async fn a_request_that_the_ca_fails_on_does_not_delay_others() {
     }
     assert!(!is_issued(&manager, &broken));
     // The operator repairs the CA.
-    ca.answers_for(&broken, Answer::Sign);
+    ca.responds_for(&broken, Reply::Sign);
     eventually("the first is signed, too", || is_issued(&manager, &broken)).await;
     eventually("the record is clean", || trouble(&manager).is_none()).await;
 }
@@ -79,7 +79,7 @@ async fn a_request_that_the_ca_fails_on_does_not_delay_others() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_ca_that_does_not_answer_delays_nothing_else() {
     let (world, ca, manager) = world().await;
-    ca.answers(Answer::Silence);
+    ca.responds(Reply::Silence);
     for _ in 0..3 {
         ask(&world, &manager).await;
     }

@@ -124,12 +124,12 @@ async fn a_stop_with_open_streams_takes_less_than_a_second() {
     let (mut session, first) = open_session(&worker).await.unwrap();
     let session_id = first.session_id;
     let assignments = AssignmentsRequest { session_id };
-    let answer = worker.dispatcher().assignments(assignments).await.unwrap();
-    let mut assignments = answer.into_inner();
+    let response = worker.dispatcher().assignments(assignments).await.unwrap();
+    let mut assignments = response.into_inner();
     assert!(assignments.next().await.unwrap().is_ok());
     let listening = ListenSubscriptionsRequest {};
-    let answer = worker.log_broker().listen_subscriptions(listening).await;
-    let mut subscriptions = answer.unwrap().into_inner();
+    let response = worker.log_broker().listen_subscriptions(listening).await;
+    let mut subscriptions = response.unwrap().into_inner();
     let mut lines = manager
         .logs(
             Default::default(),

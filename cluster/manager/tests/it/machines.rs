@@ -90,8 +90,8 @@ fn request(world: &World, bound_to: &ManagerChannel, key: &NodeKey) -> UnlockMac
 }
 
 async fn send(channel: &ManagerChannel, request: UnlockMachineRequest) -> Result<Vec<u8>, Status> {
-    let answer = channel.machines().unlock(request).await?;
-    Ok(answer.into_inner().secret)
+    let response = channel.machines().unlock(request).await?;
+    Ok(response.into_inner().secret)
 }
 
 #[tokio::test]

@@ -84,8 +84,8 @@ async fn only_current_members_are_accepted() {
             .world
             .dial(group.sites[0].manager(), credentials)
             .await;
-        let answer = channel.raft().vote(request).await;
-        answer.map(|answer| answer.into_inner().granted)
+        let response = channel.raft().vote(request).await;
+        response.map(|response| response.into_inner().granted)
     };
     let second = group.sites[1].raft_id;
     // Try a worker, a manager certificate for a node recorded as a worker, another node's Raft ID,
@@ -355,7 +355,7 @@ async fn a_forced_new_cluster_ignores_former_members_from_the_start() {
             if let Ok(channel) = dialled {
                 match channel.raft().vote(vote.clone()).await {
                     Err(status) if status.code() == Code::Unavailable => {}
-                    answer => return answer,
+                    response => return response,
                 }
             }
             tokio::time::sleep(Duration::from_millis(1)).await;

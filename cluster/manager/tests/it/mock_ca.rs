@@ -26,7 +26,7 @@ use crate::support::World;
 
 /// The response to a signing request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Answer {
+pub(crate) enum Reply {
     Sign,
     /// Rejects the request, as cfssl does if it can't parse it or isn't allowed to sign it.
     Refuse,
@@ -45,8 +45,8 @@ pub(crate) struct Asked {
 struct MockState {
     root: RootAuthority,
     clock: Arc<ManualClock>,
-    usual: Mutex<Answer>,
-    for_nodes: Mutex<HashMap<String, Answer>>,
+    usual: Mutex<Reply>,
+    for_nodes: Mutex<HashMap<String, Reply>>,
     asked: Mutex<Vec<Asked>>,
 }
 
@@ -68,7 +68,7 @@ impl MockCa {
         let shared = Arc::new(MockState {
             root,
             clock: Arc::clone(&world.clock),
-            usual: Mutex::new(Answer::Sign),
+            usual: Mutex::new(Reply::Sign),
             for_nodes: Mutex::default(),
             asked: Mutex::default(),
         });
@@ -81,9 +81,11 @@ impl MockCa {
                         let Ok(stream) = acceptor.accept(stream).await else {
                             return;
                         };
-                        let answer = service_fn(|request| shared.answer(request));
+                        let response = service_fn(|request| shared.respond(request));
                         let server = hyper::server::conn::http1::Builder::new();
-                        let _ = server.serve_connection(TokioIo::new(stream), answer).await;
+                        let _ = server
+                            .serve_connection(TokioIo::new(stream), response)
+                            .await;
                     });
                 }
             }
@@ -104,13 +106,13 @@ impl MockCa {
     }
 
     /// Sets the default response for nodes that don't have their own.
-    pub(crate) fn answers(&self, usual: Answer) {
+    pub(crate) fn responds(&self, usual: Reply) {
         *self.shared.usual.lock() = usual;
     }
 
-    pub(crate) fn answers_for(&self, node_id: &str, answer: Answer) {
+    pub(crate) fn responds_for(&self, node_id: &str, response: Reply) {
         let mut for_nodes = self.shared.for_nodes.lock();
-        for_nodes.insert(node_id.to_owned(), answer);
+        for_nodes.insert(node_id.to_owned(), response);
     }
 
     /// Returns all requests received so far.
@@ -154,7 +156,7 @@ fn server(root: &RootAuthority, now: time::OffsetDateTime) -> ServerConfig {
 }
 
 impl MockState {
-    async fn answer(
+    async fn respond(
         &self,
         request: Request<Incoming>,
     ) -> Result<Response<Full<Bytes>>, Infallible> {
@@ -162,18 +164,18 @@ impl MockState {
         let body = request.into_body().collect().await.unwrap().to_bytes();
         let body: Value = serde_json::from_slice(&body).unwrap();
         let node_id = body["subject"]["CN"].as_str().unwrap().to_owned();
-        let answer = self.for_nodes.lock().get(&node_id).copied();
-        let answer = answer.unwrap_or(*self.usual.lock());
+        let reply = self.for_nodes.lock().get(&node_id).copied();
+        let reply = reply.unwrap_or(*self.usual.lock());
         let number = {
             let mut asked = self.asked.lock();
             asked.push(Asked { node_id, headers });
             asked.len()
         };
-        let (status, text) = match answer {
-            Answer::Sign => (200, self.sign(&body, number)),
-            Answer::Refuse => (400, refusal()),
-            Answer::Fail => (500, "<h1>Internal Server Error</h1>".to_owned()),
-            Answer::Silence => {
+        let (status, text) = match reply {
+            Reply::Sign => (200, self.sign(&body, number)),
+            Reply::Refuse => (400, refusal()),
+            Reply::Fail => (500, "<h1>Internal Server Error</h1>".to_owned()),
+            Reply::Silence => {
                 tokio::time::sleep(Duration::from_secs(60)).await;
                 (504, String::new())
             }

@@ -124,8 +124,8 @@ async fn propose(manager: &Manager, op: Op) {
 }
 
 async fn send(channel: &ManagerChannel, proof: ReclaimRequest) -> Result<Outcome, Status> {
-    let answer = channel.reclaim().reclaim(proof).await?;
-    Ok(answer.into_inner().outcome.unwrap())
+    let response = channel.reclaim().reclaim(proof).await?;
+    Ok(response.into_inner().outcome.unwrap())
 }
 
 fn credentials(world: &World, outcome: Outcome, key: NodeKey) -> std::sync::Arc<NodeCredentials> {
@@ -292,9 +292,9 @@ async fn holders_of_a_root_of_the_cluster_get_the_path_to_the_current_one() {
     let unknown = ask(vec![7; 32]).await.unwrap_err();
     assert_eq!(unknown.code(), Code::FailedPrecondition);
     let held = world.root.trust().digest().as_bytes().to_vec();
-    let answer = ask(held).await.unwrap().into_inner();
-    assert!(answer.steps.is_empty());
-    assert_eq!(answer.root, world.root.trust().pem());
+    let response = ask(held).await.unwrap().into_inner();
+    assert!(response.steps.is_empty());
+    assert_eq!(response.root, world.root.trust().pem());
     manager.shutdown(crate::support::DEADLINE).await;
 }
 
@@ -336,8 +336,8 @@ async fn a_node_with_a_former_root_finds_the_current_one_and_returns() {
     let request = PathRequest {
         held: held.digest().as_bytes().to_vec(),
     };
-    let answer = channel.root_path().path(request).await.unwrap();
-    let PathResponse { steps, root } = answer.into_inner();
+    let response = channel.root_path().path(request).await.unwrap();
+    let PathResponse { steps, root } = response.into_inner();
     assert_eq!(steps.len(), 1);
     let trust = follow_root_path(held, &steps, &root, &IssuerRules::default(), now).unwrap();
     assert_eq!(trust.pem(), new.trust().pem());

@@ -544,7 +544,7 @@ async fn only_a_recorded_manager_may_relay() {
     assert_eq!(relay(posing).await.code(), Code::PermissionDenied);
     // A manager's call is accepted, and fails only because the session doesn't exist.
     let good = dial(group.world.credentials("manager1", Role::Manager)).await;
-    let answer = relay(good).await;
-    assert_eq!(answer.code(), Code::InvalidArgument, "{answer}");
+    let response = relay(good).await;
+    assert_eq!(response.code(), Code::InvalidArgument, "{response}");
     group.end().await;
 }

@@ -194,12 +194,12 @@ async fn the_manager_token_is_only_for_our_nodes() {
     announced
         .metadata_mut()
         .insert("waxseal-features", features);
-    let answer = joiner
+    let response = joiner
         .node_ca()
         .issue_node_certificate(announced)
         .await
         .unwrap();
-    let node_id = answer.into_inner().node_id;
+    let node_id = response.into_inner().node_id;
     until(&manager, &node_id, |node| {
         node.role() == NodeRole::Manager && node.ever_manager
     })

@@ -290,8 +290,8 @@ pub(crate) async fn open_session(
     channel: &ManagerChannel,
 ) -> Result<(Streaming<SessionMessage>, SessionMessage), Status> {
     let mut dispatcher = channel.dispatcher();
-    let answer = dispatcher.session(SessionRequest::default()).await?;
-    let mut messages = answer.into_inner();
+    let response = dispatcher.session(SessionRequest::default()).await?;
+    let mut messages = response.into_inner();
     let first = messages.next().await.unwrap()?;
     Ok((messages, first))
 }

@@ -60,9 +60,9 @@ async fn join(
         let status = NodeCertificateStatusRequest {
             node_id: node_id.clone(),
         };
-        let answer = node_ca.node_certificate_status(status).await?.into_inner();
-        let certificate = answer.certificate.unwrap_or_default();
-        if answer.status.unwrap_or_default().state() != IssuanceState::Issued {
+        let response = node_ca.node_certificate_status(status).await?.into_inner();
+        let certificate = response.certificate.unwrap_or_default();
+        if response.status.unwrap_or_default().state() != IssuanceState::Issued {
             continue;
         }
         if certificate.csr != csr {

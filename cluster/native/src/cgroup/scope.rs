@@ -154,7 +154,7 @@ mod tests {
     use std::process::{Command, Stdio};
 
     use super::*;
-    use crate::cgroup::systemd::tests::answering;
+    use crate::cgroup::systemd::tests::responding;
 
     const LIMITS: Limits = Limits {
         nano_cpus: Some(500_000_000),
@@ -167,7 +167,7 @@ mod tests {
     fn scopes(dir: &Path, pid: u32) -> (Scopes, std::thread::JoinHandle<()>) {
         let slice = dir.join("system.slice");
         let scope = slice.join("waxseal-t1.scope");
-        let (systemd, serving) = answering(dir, None, move |message| {
+        let (systemd, serving) = responding(dir, None, move |message| {
             let has = |part: &[u8]| message.windows(part.len()).any(|window| window == part);
             assert!(has(b"StartTransientUnit") && has(b"waxseal-t1.scope"));
             assert!(has(&pid.to_le_bytes()));
@@ -184,7 +184,7 @@ mod tests {
     #[test]
     fn a_shim_stays_in_its_cgroup_if_systemd_refuses() {
         let dir = tempfile::tempdir().unwrap();
-        let (systemd, serving) = answering(dir.path(), Some("Access denied"), |_| {});
+        let (systemd, serving) = responding(dir.path(), Some("Access denied"), |_| {});
         let slice = dir.path().join("system.slice");
         let scopes = Scopes { systemd, slice };
         let refused = scopes.create("t1", 7, &LIMITS).unwrap_err();

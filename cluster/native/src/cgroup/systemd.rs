@@ -93,20 +93,20 @@ impl Systemd {
         let stream = UnixStream::connect(&self.socket)?;
         stream.set_read_timeout(Some(REPLY_TIMEOUT))?;
         stream.set_write_timeout(Some(REPLY_TIMEOUT))?;
-        let mut answers = BufReader::new(&stream);
+        let mut responses = BufReader::new(&stream);
         // Authentication takes the UID as a hex-encoded decimal string.
         let uid = rustix::process::geteuid().as_raw().to_string();
         let uid = hex::encode(uid);
         (&stream).write_all(format!("\0AUTH EXTERNAL {uid}\r\n").as_bytes())?;
         let mut line = String::new();
-        (&mut answers).take(256).read_line(&mut line)?;
+        (&mut responses).take(256).read_line(&mut line)?;
         if !line.starts_with("OK ") {
             return Err(ErrorKind::PermissionDenied.into());
         }
         (&stream).write_all(b"BEGIN\r\n")?;
         (&stream).write_all(&message(method, signature, body))?;
         loop {
-            match SystemdReply::read(&mut answers)? {
+            match SystemdReply::read(&mut responses)? {
                 SystemdReply::Done => return Ok(()),
                 SystemdReply::Refused(text) => return Err(io::Error::other(text)),
                 SystemdReply::Signal => {}
@@ -256,7 +256,7 @@ pub(crate) mod tests {
 
     /// Starts a fake service manager that responds to one call, after passing the full message to
     /// `made`.
-    pub(crate) fn answering(
+    pub(crate) fn responding(
         dir: &Path,
         refusal: Option<&'static str>,
         made: impl FnOnce(&[u8]) + Send + 'static,
@@ -287,18 +287,18 @@ pub(crate) mod tests {
             ] {
                 let mut body = Encoder::default();
                 text.into_iter().for_each(|text| body.text(text));
-                let mut answer = Encoder::default();
-                answer.0.extend([b'l', kind, 1, 1]);
-                answer.number(u32::try_from(body.0.len()).unwrap());
-                answer.number(7);
-                answer.array(8, |answer| {
-                    answer.0.push(5);
-                    answer.signature("u");
-                    answer.number(1);
+                let mut response = Encoder::default();
+                response.0.extend([b'l', kind, 1, 1]);
+                response.number(u32::try_from(body.0.len()).unwrap());
+                response.number(7);
+                response.array(8, |response| {
+                    response.0.push(5);
+                    response.signature("u");
+                    response.number(1);
                 });
-                answer.align(8);
-                answer.0.extend(body.0);
-                (&stream).write_all(&answer.0).unwrap();
+                response.align(8);
+                response.0.extend(body.0);
+                (&stream).write_all(&response.0).unwrap();
             }
         });
         (Systemd::at(&socket), serving)
@@ -308,7 +308,7 @@ pub(crate) mod tests {
     fn a_refusal_has_systemds_text() {
         let dir = tempfile::tempdir().unwrap();
         let refusal = "Unit waxseal-t1.scope was already loaded";
-        let (systemd, serving) = answering(dir.path(), Some(refusal), |_| {});
+        let (systemd, serving) = responding(dir.path(), Some(refusal), |_| {});
         let refused = systemd.start_scope("waxseal-t1.scope", "a task", 7);
         assert_eq!(refused.unwrap_err().to_string(), refusal);
         serving.join().unwrap();

@@ -83,7 +83,7 @@ pub fn shim_main() -> ExitCode {
         (Err(reason), _) => Err(Fault::Rejected(reason)),
         (_, Err(error)) => Err(Fault::failed("harden the shim", &error)),
     };
-    let answer = match &begun {
+    let response = match &begun {
         Ok(_) => LaunchResponse::Started,
         Err(Fault::Rejected(reason)) => LaunchResponse::Rejected {
             reason: reason.clone(),
@@ -91,7 +91,7 @@ pub fn shim_main() -> ExitCode {
         Err(Fault::Failed(what)) => LaunchResponse::Failed { what: what.clone() },
     };
     // If the daemon has exited, the task keeps running and the next daemon finds it.
-    let _ = control::line(&answer).and_then(|line| output.write_all(&line));
+    let _ = control::line(&response).and_then(|line| output.write_all(&line));
     drop((input, output));
     match begun {
         Ok(server) => server.serve(),

@@ -111,9 +111,9 @@ impl ChildEnd {
         descriptor: Option<BorrowedFd<'_>>,
     ) -> io::Result<()> {
         self.send(message, descriptor)?;
-        let mut answer = [0; 1];
+        let mut response = [0; 1];
         let got = rustix::io::retry_on_intr(|| {
-            rustix::net::recv(&self.0, &mut answer, RecvFlags::empty())
+            rustix::net::recv(&self.0, &mut response, RecvFlags::empty())
         })?;
         if got.0 == 1 {
             Ok(())

@@ -24,9 +24,9 @@ pub(crate) const CONNECT: &str = "--connect";
 const MARKER: &str = "marker-c0e4";
 
 pub(crate) fn connect(arguments: &[String]) -> ExitCode {
-    let answer = UnixStream::connect(&arguments[0]).map(drop);
-    println!("{CONNECT}: {answer:?}");
-    ExitCode::from(u8::from(answer.is_err()))
+    let response = UnixStream::connect(&arguments[0]).map(drop);
+    println!("{CONNECT}: {response:?}");
+    ExitCode::from(u8::from(response.is_err()))
 }
 
 /// Creates a daemon's socket and files, with permissions that allow anyone to access them.

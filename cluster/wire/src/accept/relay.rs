@@ -231,8 +231,8 @@ pub(super) async fn forward(
         Err(status) => return status.into_http(),
     };
     let mut channel = leader.channel.clone();
-    let answer = leader.over.run_until_cancelled(channel.call(request)).await;
-    let unavailable = match answer {
+    let reply = leader.over.run_until_cancelled(channel.call(request)).await;
+    let unavailable = match reply {
         Some(Ok(response)) => {
             return response.map(|body| {
                 AxumBody::new(CancellableBody {

@@ -113,10 +113,10 @@ impl Dispatcher for Services {
         &self,
         request: Request<HeartbeatRequest>,
     ) -> Result<Response<HeartbeatResponse>, Status> {
-        let mut answer = Response::new(HeartbeatResponse::default());
+        let mut response = Response::new(HeartbeatResponse::default());
         let caller = describe_caller(&request)?.parse().unwrap();
-        answer.metadata_mut().insert("caller", caller);
-        Ok(answer)
+        response.metadata_mut().insert("caller", caller);
+        Ok(response)
     }
 
     async fn update_task_status(
@@ -361,8 +361,8 @@ async fn beat(
         .map_err(|error| Status::unknown(error.to_string()))?;
     let codec = tonic_prost::ProstCodec::<HeartbeatRequest, HeartbeatResponse>::default();
     let path = path.parse::<PathAndQuery>().unwrap();
-    let answer = client.unary(request, path, codec).await?;
-    Ok(answer
+    let response = client.unary(request, path, codec).await?;
+    Ok(response
         .metadata()
         .get("caller")
         .unwrap()
@@ -393,8 +393,8 @@ fn envelope_of(credentials: Option<&NodeCredentials>) -> String {
     value.to_str().unwrap().to_owned()
 }
 
-fn code<T>(answer: Result<T, Status>) -> Code {
-    answer.err().map_or(Code::Ok, |status| status.code())
+fn code<T>(response: Result<T, Status>) -> Code {
+    response.err().map_or(Code::Ok, |status| status.code())
 }
 
 async fn becomes(count: &AtomicUsize, wanted: usize) {
@@ -522,11 +522,11 @@ async fn an_end_on_either_side_ends_the_other() {
     let open = &world.leader.services.sessions;
     let channel = world.dial(&world.follower, "worker", Role::Worker).await;
     let session = async || {
-        let answer = channel
+        let response = channel
             .dispatcher()
             .session(SessionRequest::default())
             .await;
-        let mut messages = answer.unwrap().into_inner();
+        let mut messages = response.unwrap().into_inner();
         messages.next().await.unwrap().unwrap();
         messages
     };
@@ -558,8 +558,8 @@ async fn an_end_on_either_side_ends_the_other() {
     assert_eq!(end.code(), Code::Unavailable);
     becomes(open, 0).await;
     // 4. Without a leader, every call fails.
-    let answer = timeout(Duration::from_secs(5), beat(&channel, BEAT, &[])).await;
-    assert_eq!(code(answer.unwrap()), Code::Unavailable);
+    let response = timeout(Duration::from_secs(5), beat(&channel, BEAT, &[])).await;
+    assert_eq!(code(response.unwrap()), Code::Unavailable);
 }
 
 #[tokio::test]
@@ -577,8 +577,8 @@ async fn a_relayed_call_is_not_relayed_again() {
         .route
         .send_replace(LeaderRoute::Remote(Arc::new(leader)));
     let worker = world.dial(&world.follower, "worker", Role::Worker).await;
-    let answer = timeout(Duration::from_secs(5), beat(&worker, BEAT, &[])).await;
-    assert_eq!(code(answer.unwrap()), Code::Unavailable);
+    let response = timeout(Duration::from_secs(5), beat(&worker, BEAT, &[])).await;
+    assert_eq!(code(response.unwrap()), Code::Unavailable);
 }
 
 #[tokio::test]
@@ -601,18 +601,18 @@ async fn a_nodes_budget_applies_to_relayed_calls() {
     let mut sessions = Vec::new();
     for number in 0..limits::STREAMS_PER_NODE {
         let channel = if number % 2 == 0 { &direct } else { &relayed };
-        let answer = channel
+        let response = channel
             .dispatcher()
             .session(SessionRequest::default())
             .await;
-        sessions.push(answer.unwrap());
+        sessions.push(response.unwrap());
     }
     for channel in [&direct, &relayed] {
-        let answer = channel
+        let response = channel
             .dispatcher()
             .session(SessionRequest::default())
             .await;
-        assert_eq!(code(answer), Code::ResourceExhausted);
+        assert_eq!(code(response), Code::ResourceExhausted);
     }
     let other = world.dial(&world.follower, "other", Role::Worker).await;
     assert!(beat(&other, BEAT, &[]).await.is_ok());
@@ -623,8 +623,8 @@ async fn a_nodes_budget_applies_to_relayed_calls() {
         csr: vec![b'x'; limits::JOIN_MESSAGE_LIMIT],
         ..Default::default()
     };
-    let answer = joiner.node_ca().issue_node_certificate(request).await;
-    assert_eq!(code(answer), Code::ResourceExhausted);
+    let response = joiner.node_ca().issue_node_certificate(request).await;
+    assert_eq!(code(response), Code::ResourceExhausted);
 }
 
 #[tokio::test]

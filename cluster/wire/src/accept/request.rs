@@ -115,7 +115,7 @@ enum CallSlot {
 
 impl ConnectionService {
     /// Handles a request, after adding the [`Peer`] to its extensions.
-    pub(super) async fn answer(
+    pub(super) async fn respond(
         mut self,
         mut request: Request<Incoming>,
     ) -> Result<Response<Watched>, std::convert::Infallible> {

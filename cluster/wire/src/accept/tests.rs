@@ -308,8 +308,8 @@ async fn requests_without_a_certificate_must_be_small() {
         csr: vec![b'x'; limits::JOIN_MESSAGE_LIMIT],
         ..Default::default()
     };
-    let answer = member.node_ca().issue_node_certificate(request).await;
-    answer.unwrap();
+    let response = member.node_ca().issue_node_certificate(request).await;
+    response.unwrap();
 }
 
 #[tokio::test]
@@ -505,8 +505,8 @@ async fn many_nodes_join_at_once_from_one_address() {
     for (channel, call) in channels {
         assert!(!call.is_finished());
         let request = IssueNodeCertificateRequest::default();
-        let answer = channel.node_ca().issue_node_certificate(request).await;
-        answer.unwrap();
+        let response = channel.node_ca().issue_node_certificate(request).await;
+        response.unwrap();
         call.abort();
     }
 }
@@ -526,8 +526,8 @@ async fn few_idle_connections_of_one_address_stay_open() {
     timeout(Duration::from_secs(10), surplus).await.unwrap();
     for channel in &channels[limits::ANONYMOUS_IDLE_PER_ADDRESS..] {
         let request = IssueNodeCertificateRequest::default();
-        let answer = channel.node_ca().issue_node_certificate(request).await;
-        answer.unwrap();
+        let response = channel.node_ca().issue_node_certificate(request).await;
+        response.unwrap();
     }
 }
 
@@ -652,9 +652,9 @@ async fn garbage_closes_only_its_own_connection() {
         let mut stream = TcpStream::connect(&world.address).await.unwrap();
         stream.write_all(garbage).await.unwrap();
         stream.shutdown().await.unwrap();
-        let mut answer = Vec::new();
+        let mut response = Vec::new();
         // The client gets an alert or a reset, but never hangs.
-        let _ = timeout(Duration::from_secs(8), stream.read_to_end(&mut answer))
+        let _ = timeout(Duration::from_secs(8), stream.read_to_end(&mut response))
             .await
             .unwrap();
     }
@@ -692,11 +692,11 @@ async fn unknown_methods_are_unimplemented() {
         .dial(&world.live("worker", Role::Worker))
         .await
         .unwrap();
-    let answer = channel
+    let response = channel
         .hello()
         .greet(crate::waxseal::HelloRequest::default())
         .await;
-    assert_eq!(answer.unwrap_err().code(), Code::Unimplemented);
+    assert_eq!(response.unwrap_err().code(), Code::Unimplemented);
 }
 
 #[tokio::test]

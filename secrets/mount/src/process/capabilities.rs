@@ -141,7 +141,7 @@ impl CapSet {
                 continue;
             }
             // SAFETY: the call takes only integer arguments.
-            let answer = unsafe {
+            let response = unsafe {
                 libc::prctl(
                     libc::PR_CAPBSET_DROP,
                     libc::c_ulong::from(number),
@@ -150,7 +150,7 @@ impl CapSet {
                     0u64,
                 )
             };
-            if answer != 0 {
+            if response != 0 {
                 let error = io::Error::last_os_error();
                 // EINVAL means that the number is past the last capability that the kernel
                 // supports.

@@ -89,8 +89,8 @@ pub fn null_stdio() -> io::Result<()> {
 
 fn close_range(flags: u32) -> io::Result<()> {
     // SAFETY: the call takes only integer arguments. Callers ensure that closing is safe.
-    let answer = unsafe { libc::syscall(libc::SYS_close_range, 3u32, u32::MAX, flags) };
-    if answer == 0 {
+    let response = unsafe { libc::syscall(libc::SYS_close_range, 3u32, u32::MAX, flags) };
+    if response == 0 {
         Ok(())
     } else {
         Err(io::Error::last_os_error())

@@ -75,14 +75,14 @@ fn loopback_up() -> io::Result<()> {
     }
     request.ifr_ifru.ifru_flags = (libc::IFF_UP | libc::IFF_RUNNING) as libc::c_short;
     // SAFETY: SIOCSIFFLAGS reads one `ifreq`, which outlives the call.
-    let answer = unsafe {
+    let response = unsafe {
         libc::ioctl(
             socket.as_raw_fd(),
             libc::SIOCSIFFLAGS as _,
             &raw const request,
         )
     };
-    if answer == 0 {
+    if response == 0 {
         Ok(())
     } else {
         Err(io::Error::last_os_error())

@@ -24,7 +24,7 @@ use crate::{
 /// A child namespace that doesn't exist, for detecting servers that ignore namespaces.
 const MISSING_NAMESPACE: &str = "waxseal-namespace-check";
 
-/// Delays before a denied mount lookup is repeated. An OpenBao standby answers that request itself,
+/// Delays before a denied mount lookup is repeated. An OpenBao standby handles that request itself,
 /// and denies it until the standby has learned about a new token.
 const NEW_TOKEN_MILLIS: [u64; 2] = [100, 400];
 

@@ -82,21 +82,21 @@ async fn client(
 ) -> Result<Vec<Duration>> {
     let mut latencies = Vec::new();
     let mut request = Vec::new();
-    let mut answer = Vec::with_capacity(64 << 10);
+    let mut response = Vec::with_capacity(64 << 10);
     while next.get() < count {
         let number = next.replace(next.get() + 1);
         requests.write(number, &mut request);
-        answer.clear();
+        response.clear();
         let begin = Instant::now();
         stream.write_all(&request).await?;
-        while !is_whole(&answer)? {
-            let read = stream.read_buf(&mut answer).await?;
+        while !is_whole(&response)? {
+            let read = stream.read_buf(&mut response).await?;
             ensure!(read > 0, "the server closed the connection");
         }
         latencies.push(begin.elapsed());
         // The status code follows "HTTP/1.1 ".
-        if answer.get(9..12) != Some(requests.status()) {
-            bail!("answered {}", String::from_utf8_lossy(&answer));
+        if response.get(9..12) != Some(requests.status()) {
+            bail!("answered {}", String::from_utf8_lossy(&response));
         }
     }
     Ok(latencies)
@@ -104,11 +104,11 @@ async fn client(
 
 /// Returns true if the response is complete. Handles the headers of both servers: names in any
 /// case, and either a content length or chunked encoding.
-fn is_whole(answer: &[u8]) -> Result<bool> {
-    let Some(head) = find(answer, b"\r\n\r\n") else {
+fn is_whole(response: &[u8]) -> Result<bool> {
+    let Some(head) = find(response, b"\r\n\r\n") else {
         return Ok(false);
     };
-    let (head, body) = answer.split_at(head + 4);
+    let (head, body) = response.split_at(head + 4);
     if head.starts_with(b"HTTP/1.1 204") {
         return Ok(true);
     }

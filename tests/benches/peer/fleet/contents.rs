@@ -110,8 +110,8 @@ pub(super) fn start_tasks(server: &Server, secret: &Value) -> Result<Host> {
 
 /// Creates a secret named `key` and a service that uses it, and waits until all tasks run.
 pub(super) fn run_service(host: &mut Host, engine: &Engine, secret: &Value) -> Result<()> {
-    let answer = engine.call("POST", "/secrets/create", Some(secret))?;
-    let id = answer.expect(201)?.json()?["ID"].clone();
+    let response = engine.call("POST", "/secrets/create", Some(secret))?;
+    let id = response.expect(201)?.json()?["ID"].clone();
     let file = json!({ "Name": "key", "UID": "0", "GID": "0", "Mode": 0o444 });
     let secrets = json!([{ "SecretID": id, "SecretName": "key", "File": file }]);
     let spec = json!({
@@ -119,8 +119,8 @@ pub(super) fn run_service(host: &mut Host, engine: &Engine, secret: &Value) -> R
         "TaskTemplate": { "ContainerSpec": { "Image": "none:1", "Secrets": secrets } },
         "Mode": { "Replicated": { "Replicas": TASKS } },
     });
-    let answer = engine.call("POST", "/services/create", Some(&spec))?;
-    answer.expect(201)?;
+    let response = engine.call("POST", "/services/create", Some(&spec))?;
+    response.expect(201)?;
     host.until("all tasks run", PATIENCE, |fleet| {
         Ok(fleet.running.get() >= TASKS)
     })?;
@@ -150,8 +150,8 @@ pub(super) fn time_change(
     look: Duration,
 ) -> Result<Duration> {
     let begin = Instant::now();
-    let answer = engine.call("POST", path, Some(body))?;
-    let version = answer.expect(200)?.json()?[0]["version"].clone();
+    let response = engine.call("POST", path, Some(body))?;
+    let version = response.expect(200)?.json()?[0]["version"].clone();
     loop {
         let known = engine.get("/waxseal/v1/secrets/key/versions")?;
         if tasks_with(&known, &version) == TASKS {
@@ -201,10 +201,11 @@ fn memory_of_versions(scene: &Scene) -> Result<()> {
                 .map(|name| Ok(json!({ "name": name, "data": data()? })))
                 .collect::<Result<Vec<_>>>()?;
             let body = json!({ "changes": changes });
-            let answer = server
-                .engine
-                .call("POST", "/waxseal/v1/secrets/versions", Some(&body))?;
-            answer.expect(200)?;
+            let response =
+                server
+                    .engine
+                    .call("POST", "/waxseal/v1/secrets/versions", Some(&body))?;
+            response.expect(200)?;
         }
         if version == 0 {
             std::thread::sleep(SETTLE);

@@ -65,17 +65,17 @@ fn deliver(server: &Server, size: usize) -> Result<(Host, Duration)> {
     drain_manager(server)?;
     let data = STANDARD.encode([7; SECRET_BYTES]);
     let secret = json!({ "Name": "key", "Data": data });
-    let answer = server
+    let response = server
         .engine
         .call("POST", "/secrets/create", Some(&secret))?;
-    let created = answer.expect(201)?.json()?;
+    let created = response.expect(201)?.json()?;
     host.rest(SETTLE);
     let spec = service(&created["ID"], size);
     let engine = server.engine.clone();
     let begin = Instant::now();
     let creating = std::thread::spawn(move || {
-        let answer = engine.call("POST", "/services/create", Some(&spec))?;
-        answer.expect(201).map(drop)
+        let response = engine.call("POST", "/services/create", Some(&spec))?;
+        response.expect(201).map(drop)
     });
     host.until("each task has its secret", PATIENCE, |fleet| {
         Ok(fleet.supplied() == size)

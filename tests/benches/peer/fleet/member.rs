@@ -291,8 +291,8 @@ impl Member {
                         }
                     }
                     Event::Message(of, _) if reports.iter().any(|(report, _)| *report == of) => {
-                        let answered = reports.extract_if(.., |(report, _)| *report == of);
-                        let count: usize = answered.map(|(_, count)| count).sum();
+                        let responded = reports.extract_if(.., |(report, _)| *report == of);
+                        let count: usize = responded.map(|(_, count)| count).sum();
                         self.fleet.running.set(self.fleet.running.get() + count);
                     }
                     Event::Message(of, bytes) if of == beating => {
@@ -453,14 +453,14 @@ async fn renew(connection: &mut Connection, node_id: &str, csr: &str) -> Result<
         csr: csr.as_bytes().to_vec(),
         ..IssueNodeCertificateRequest::default()
     };
-    let answer: IssueNodeCertificateResponse = connection.call(ISSUE, &request).await?;
-    ensure!(answer.node_id == node_id, "another node's id");
+    let response: IssueNodeCertificateResponse = connection.call(ISSUE, &request).await?;
+    ensure!(response.node_id == node_id, "another node's id");
     let request = NodeCertificateStatusRequest {
         node_id: node_id.to_owned(),
     };
-    let answer: NodeCertificateStatusResponse = connection.call(STATUS, &request).await?;
-    let state = answer.status.unwrap_or_default().state();
-    let certificate = answer.certificate.unwrap_or_default();
+    let response: NodeCertificateStatusResponse = connection.call(STATUS, &request).await?;
+    let state = response.status.unwrap_or_default().state();
+    let certificate = response.certificate.unwrap_or_default();
     ensure!(
         matches!(state, IssuanceState::Issued | IssuanceState::Rotate)
             && certificate.csr == csr.as_bytes(),

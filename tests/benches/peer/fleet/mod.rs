@@ -123,8 +123,8 @@ fn drain_manager(server: &Server) -> Result<()> {
     let id = node["ID"].as_str().context("no manager")?;
     let path = format!("/nodes/{id}/update?version={}", node["Version"]["Index"]);
     let spec = json!({ "Role": "manager", "Availability": "drain" });
-    let answer = server.engine.call("POST", &path, Some(&spec))?;
-    answer.expect(200).map(drop)
+    let response = server.engine.call("POST", &path, Some(&spec))?;
+    response.expect(200).map(drop)
 }
 
 /// Counters for the run so far.

@@ -85,8 +85,8 @@ fn deploy(host: &mut Host, engine: &Engine, networks: usize) -> Result<Duration>
         for number in 0..services {
             let network = (networks > 0).then(|| number % networks);
             let spec = service(number, network, replicas);
-            let answer = connection.call("POST", "/services/create", Some(&spec))?;
-            answer.expect(201)?;
+            let response = connection.call("POST", "/services/create", Some(&spec))?;
+            response.expect(201)?;
         }
         Ok(())
     })?;
@@ -124,8 +124,8 @@ fn create_networks(engine: &Engine, count: usize) -> Result<()> {
             "IPAM": { "Driver": "default", "Config": [subnet] },
             "CheckDuplicate": true,
         });
-        let answer = engine.call("POST", "/networks/create", Some(&spec))?;
-        answer.expect(201)?;
+        let response = engine.call("POST", "/networks/create", Some(&spec))?;
+        response.expect(201)?;
     }
     Ok(())
 }
@@ -201,8 +201,8 @@ fn fan_out(scene: &Scene, round: usize, networks: usize) -> Result<FanOut> {
     let pid = server.pid()?;
     let (cpu_before, begin) = (cpu(pid)?, Instant::now());
     let creating = std::thread::spawn(move || {
-        let answer = engine.call("POST", "/services/create", Some(&spec))?;
-        answer.expect(201).map(drop)
+        let response = engine.call("POST", "/services/create", Some(&spec))?;
+        response.expect(201).map(drop)
     });
     host.until("each task is at its node", PATIENCE, |fleet| {
         Ok(fleet.tasks.borrow().len() == TASKS)

@@ -142,9 +142,9 @@ fn secret(name: &str, reference: &str) -> Value {
 }
 
 fn post(engine: &Engine, path: &str, body: &Value) -> Result<Value> {
-    let answer = engine.call("POST", path, Some(body))?;
-    ensure!(answer.status.is_success(), "{path}: {:?}", answer.body);
-    answer.json()
+    let response = engine.call("POST", path, Some(body))?;
+    ensure!(response.status.is_success(), "{path}: {:?}", response.body);
+    response.json()
 }
 
 fn refresh(engine: &Engine, names: &[String]) -> Result<()> {

@@ -86,8 +86,8 @@ fn authorization(scene: &Scene, rounds: usize) -> Result<()> {
         ("/waxseal/v1/stacks/shop", json!({})),
         ("/secrets/create", secret),
     ] {
-        let answer = server.engine.call("POST", path, Some(&body))?;
-        ensure!(answer.status.is_success(), "{path}: {}", answer.status);
+        let response = server.engine.call("POST", path, Some(&body))?;
+        ensure!(response.status.is_success(), "{path}: {}", response.status);
     }
     for _ in 0..rounds {
         let median_micros = |socket| -> Result<f64> {
@@ -116,8 +116,8 @@ fn queries(scene: &Scene, records: usize) -> Result<()> {
     let body = json!({ "changes": (0..BATCH).map(prune).collect::<Vec<_>>() });
     let mut connection = server.engine.connect()?;
     for _ in 0..records.div_ceil(BATCH) {
-        let answer = connection.call("POST", "/waxseal/v1/secrets/versions", Some(&body))?;
-        answer.expect(200)?;
+        let response = connection.call("POST", "/waxseal/v1/secrets/versions", Some(&body))?;
+        response.expect(200)?;
     }
     let size = server.audit_records()?;
     println!("search {size} records, target ≤ 1000 ms for the first page:");

@@ -139,8 +139,8 @@ impl Cluster {
     async fn fetch(remote: String, token: String) -> Result<Cluster> {
         let channel = ManagerChannel::dial(&remote, Credentials::FetchRoot).await?;
         let request = GetRootCaCertificateRequest {};
-        let answer = channel.ca().get_root_ca_certificate(request).await?;
-        let pem = answer.into_inner().certificate;
+        let response = channel.ca().get_root_ca_certificate(request).await?;
+        let pem = response.into_inner().certificate;
         JoinToken::parse(&token)?.check_bundle(&pem)?;
         let trust = Arc::new(TrustBundle::from_pem(&pem, SystemClock.now())?);
         Ok(Cluster {
@@ -170,14 +170,14 @@ impl Cluster {
             token: self.token.as_bytes().to_vec(),
             availability: Availability::Active.into(),
         };
-        let answer: IssueNodeCertificateResponse = connection.call(ISSUE, &request).await?;
-        let node_id = answer.node_id;
+        let response: IssueNodeCertificateResponse = connection.call(ISSUE, &request).await?;
+        let node_id = response.node_id;
         // 3. Fetch the certificate. The manager holds the call until it is ready.
         let request = NodeCertificateStatusRequest {
             node_id: node_id.clone(),
         };
-        let answer: NodeCertificateStatusResponse = connection.call(STATUS, &request).await?;
-        let state = answer.status.unwrap_or_default().state();
+        let response: NodeCertificateStatusResponse = connection.call(STATUS, &request).await?;
+        let state = response.status.unwrap_or_default().state();
         if state != IssuanceState::Issued {
             bail!("the certificate's state is {state:?}");
         }
@@ -185,7 +185,7 @@ impl Cluster {
         Ok(Joined {
             number,
             node_id,
-            certificate: answer.certificate.unwrap_or_default().certificate,
+            certificate: response.certificate.unwrap_or_default().certificate,
         })
     }
 

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
-use waxseal_tests::{Answer, Scene};
+use waxseal_tests::{ApiResponse, Scene};
 
 use crate::{
     measure::memory_kib,
@@ -100,12 +100,12 @@ fn start(server: &mut Server, key: &str) -> Result<Start> {
 }
 
 /// Requests the list of secrets until the request succeeds.
-pub(crate) fn first_list(server: &Server) -> Result<Answer> {
+pub(crate) fn first_list(server: &Server) -> Result<ApiResponse> {
     let begin = Instant::now();
     loop {
-        let answer = server.engine.call("GET", "/secrets", None)?;
-        match answer.status.as_u16() {
-            200 => return Ok(answer),
+        let response = server.engine.call("GET", "/secrets", None)?;
+        match response.status.as_u16() {
+            200 => return Ok(response),
             // The manager hasn't caught up yet. Docker returns 500 while there is no leader.
             500 | 503 if begin.elapsed() < PATIENCE => std::thread::sleep(PAUSE),
             other => bail!("the list was answered with {other}"),
@@ -114,7 +114,7 @@ pub(crate) fn first_list(server: &Server) -> Result<Answer> {
 }
 
 /// Checks that the list contains all secrets.
-pub(crate) fn count(list: &Answer) -> Result<()> {
+pub(crate) fn count(list: &ApiResponse) -> Result<()> {
     let list = list.json()?;
     let found = list.as_array().context("not a list")?.len();
     ensure!(found == SECRETS, "{found} secrets are there");

@@ -178,8 +178,8 @@ impl Server {
     }
 
     fn post(&self, path: &str, body: &Value) -> Result<()> {
-        let answer = self.engine.call("POST", path, Some(body))?;
-        answer.expect(200).map(drop)
+        let response = self.engine.call("POST", path, Some(body))?;
+        response.expect(200).map(drop)
     }
 
     /// Starts the process without waiting for it to be ready.

@@ -253,20 +253,20 @@ fn create(manager: &Waxseal, kind: &str, name: &str, data: &str) -> Result<()> {
         body["Templating"] = json!({"Name": "golang"});
     }
     let path = format!("/{kind}/create");
-    let answer = manager.engine.call("POST", &path, Some(&body))?;
-    answer.expect(201).map(drop)
+    let response = manager.engine.call("POST", &path, Some(&body))?;
+    response.expect(201).map(drop)
 }
 
 fn update_secret(manager: &Waxseal, name: &str, data: &str) -> Result<()> {
     let body = json!({"changes": [{"name": name, "data": STANDARD.encode(data)}]});
     let path = "/waxseal/v1/secrets/versions";
-    let answer = manager.engine.call("POST", path, Some(&body))?;
-    answer.expect(200).map(drop)
+    let response = manager.engine.call("POST", path, Some(&body))?;
+    response.expect(200).map(drop)
 }
 
 fn remove(manager: &Waxseal, path: &str) -> Result<()> {
-    let answer = manager.engine.call("DELETE", path, None)?;
-    ensure!(answer.status.is_success(), "{path}: {answer:?}");
+    let response = manager.engine.call("DELETE", path, None)?;
+    ensure!(response.status.is_success(), "{path}: {response:?}");
     Ok(())
 }
 

@@ -10,7 +10,7 @@ use base64::{Engine as _, engine::general_purpose::URL_SAFE};
 use serde_json::{Value, json};
 use waxseal_tests::{Markers, eventually, scenario};
 
-use super::{LIMIT, SOON, answers, clean, disk, memory};
+use super::{LIMIT, SOON, clean, disk, memory, responses};
 
 /// Checks while services hold the credentials, and after an engine has received them.
 #[test]
@@ -41,16 +41,16 @@ fn credentials_of_registries_are_in_no_answer_memory_or_file() -> Result<()> {
             let mut stream = UnixStream::connect(&socket)?;
             stream.set_read_timeout(Some(LIMIT))?;
             stream.write_all(request.as_bytes())?;
-            let mut answer = String::new();
-            stream.read_to_string(&mut answer)?;
+            let mut response = String::new();
+            stream.read_to_string(&mut response)?;
             // There is no registry at that address.
             let is_expected = if call.starts_with("GET /distribution/") {
-                answer.starts_with("HTTP/1.1 500")
+                response.starts_with("HTTP/1.1 500")
             } else {
-                answer.starts_with("HTTP/1.1 20")
+                response.starts_with("HTTP/1.1 20")
             };
-            ensure!(is_expected, "{answer}");
-            clean(call, answer.as_bytes(), &markers)
+            ensure!(is_expected, "{response}");
+            clean(call, response.as_bytes(), &markers)
         };
         // Nothing listens on that port.
         let spec = |name: &str, image: &str| {
@@ -77,7 +77,7 @@ fn credentials_of_registries_are_in_no_answer_memory_or_file() -> Result<()> {
         // The engine did receive the credentials, and it stores its task specs in a file.
         let given = markers.below(&engine.dir().join("data/swarm/worker"))?;
         ensure!(!given.is_empty(), "the engine got no credentials");
-        answers(&manager, &markers)?;
+        responses(&manager, &markers)?;
         memory(scene, &manager, &markers, "while services hold credentials")?;
         disk(&manager, &markers)?;
         manager.restart()?;
@@ -85,7 +85,7 @@ fn credentials_of_registries_are_in_no_answer_memory_or_file() -> Result<()> {
         manager.unlock(&key)?;
         manager.reaches("active")?;
         eventually("the state is there", SOON, || {
-            answers(&manager, &markers)?;
+            responses(&manager, &markers)?;
             manager.engine.get("/services/s19").map(drop)
         })?;
         memory(scene, &manager, &markers, "after a restart")?;

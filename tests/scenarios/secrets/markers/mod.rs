@@ -55,7 +55,7 @@ fn search(scene: &Scene, init: &[&str]) -> Result<()> {
     };
     // 1. Check after creating 1,000 secrets.
     create(&node, &markers)?;
-    answers(&node, &markers)?;
+    responses(&node, &markers)?;
     memory(scene, &node, &markers, "after creation")?;
     disk(&node, &markers)?;
     // 2. Check after a restart, which reads the secrets from the log.
@@ -65,13 +65,13 @@ fn search(scene: &Scene, init: &[&str]) -> Result<()> {
         node.unlock(&key)?;
     }
     node.reaches("active")?;
-    answers(&node, &markers)?;
+    responses(&node, &markers)?;
     memory(scene, &node, &markers, "after a restart")?;
     disk(&node, &markers)?;
     // 3. While a task uses some of the secrets, nothing appears on disk, in a response, or in
     //    /proc.
     use_some(&node)?;
-    answers(&node, &markers)?;
+    responses(&node, &markers)?;
     in_proc(&markers)?;
     disk(&node, &markers)?;
     node.docker.ok(&["service", "rm", "user"])?;
@@ -250,8 +250,8 @@ fn nothing_stays_in_memory_after_clients_have_left() -> Result<()> {
         let node = scene.traced_waxseal("node")?;
         node.init(&[])?;
         let mut clients = Vec::new();
-        for (what, answers, parts) in conversations(&markers) {
-            let client = converse(&node, &parts, answers).with_context(|| what.to_owned())?;
+        for (what, responses, parts) in conversations(&markers) {
+            let client = converse(&node, &parts, responses).with_context(|| what.to_owned())?;
             clients.push(client);
         }
         drop(clients);
@@ -373,7 +373,7 @@ fn conversations(markers: &Markers) -> Vec<(&'static str, usize, Vec<Vec<u8>>)> 
 }
 
 /// Sends the parts one at a time, reads the responses, and stays connected.
-fn converse(node: &Waxseal, parts: &[Vec<u8>], answers: usize) -> Result<UnixStream> {
+fn converse(node: &Waxseal, parts: &[Vec<u8>], responses: usize) -> Result<UnixStream> {
     let mut client = UnixStream::connect(node.engine.socket())?;
     client.set_read_timeout(Some(SOON))?;
     for part in parts {
@@ -382,7 +382,7 @@ fn converse(node: &Waxseal, parts: &[Vec<u8>], answers: usize) -> Result<UnixStr
     }
     let mut said = String::new();
     let mut room = [0; 4096];
-    while said.matches("HTTP/1.1 ").count() < answers {
+    while said.matches("HTTP/1.1 ").count() < responses {
         let read = client.read(&mut room).context("no answer")?;
         ensure!(read > 0, "the daemon hung up: {said}");
         said.push_str(&String::from_utf8_lossy(&room[..read]));
@@ -407,17 +407,17 @@ fn create(node: &Waxseal, markers: &Markers) -> Result<()> {
     for number in 0..SECRETS {
         let data = STANDARD.encode(markers.secret(number));
         let body = json!({"Name": format!("m{number}"), "Data": data});
-        let answer = connection
+        let response = connection
             .call("POST", "/secrets/create", Some(&body))?
             .expect(201)?;
-        clean("the answer of create", &answer.body, markers)?;
+        clean("the answer of create", &response.body, markers)?;
     }
     // Rejected requests and updates also carry secret data.
     let body = json!({"Name": "m1", "Data": STANDARD.encode(markers.secret(1))});
-    let answer = connection
+    let response = connection
         .call("POST", "/secrets/create", Some(&body))?
         .expect(409)?;
-    clean("a refusal", &answer.body, markers)?;
+    clean("a refusal", &response.body, markers)?;
     let secret = node.engine.get("/secrets/m2")?;
     let data = STANDARD.encode(markers.secret(2));
     let body = json!({"Name": "m2", "Labels": {"a": "b"}, "Data": data});
@@ -429,12 +429,12 @@ fn create(node: &Waxseal, markers: &Markers) -> Result<()> {
         format!(r#"{{"Name":"m2","Labels":"{data}"}}"#),
         format!(r#"{{"Name":{{"{data}":1}}}}"#),
     ] {
-        let answer = node
+        let response = node
             .engine
             .send_bytes("POST", "/secrets/create", text.into_bytes())?;
         clean(
             "a refusal of malformed JSON",
-            &answer.expect(400)?.body,
+            &response.expect(400)?.body,
             markers,
         )?;
     }
@@ -451,7 +451,7 @@ fn clean(what: &str, bytes: &[u8], markers: &Markers) -> Result<()> {
     }
 }
 
-fn answers(node: &Waxseal, markers: &Markers) -> Result<()> {
+fn responses(node: &Waxseal, markers: &Markers) -> Result<()> {
     let mut paths: Vec<String> = [
         "/_ping",
         "/version",
@@ -482,8 +482,8 @@ fn answers(node: &Waxseal, markers: &Markers) -> Result<()> {
     let until = seconds(&now.context("no time")?)?;
     paths.push(format!("/events?since=1&until={until}"));
     for path in paths {
-        let answer = node.engine.call("GET", &path, None)?.expect(200)?;
-        clean(&path, &answer.body, markers)?;
+        let response = node.engine.call("GET", &path, None)?.expect(200)?;
+        clean(&path, &response.body, markers)?;
     }
     for words in [
         &["status"][..],

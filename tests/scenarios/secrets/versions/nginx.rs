@@ -85,9 +85,9 @@ impl Client {
         stream.set_read_timeout(Some(EXCHANGE))?;
         let mut stream = StreamOwned::new(connection, stream);
         stream.write_all(b"GET / HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n")?;
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer)?;
-        ensure!(answer.ends_with("served"), "{answer}");
+        let mut response = String::new();
+        stream.read_to_string(&mut response)?;
+        ensure!(response.ends_with("served"), "{response}");
         let shown = stream.conn.peer_certificates();
         let shown = shown.and_then(<[_]>::first).context("no certificate")?;
         Ok(shown.clone().into_owned())

@@ -51,7 +51,7 @@ fn shows(cli: &Cli, secret: &str, expected: &[(&str, &str)]) -> Result<()> {
     eventually(format!("the reads of {secret}"), SOON, || {
         let listed = cli.ok(&["secret", "ps", "--format=json", secret])?;
         let tasks: Vec<TaskVersion> = serde_json::from_str(&listed)?;
-        let found = tasks.iter().map(|it| (&*it.service, it.read.answer()));
+        let found = tasks.iter().map(|it| (&*it.service, it.read.label()));
         let found: BTreeMap<_, _> = found.collect();
         let is_shown = |(service, read): &(&str, &str)| found.get(service) == Some(read);
         ensure!(expected.iter().all(is_shown), "{found:?}");

@@ -156,8 +156,8 @@ impl Service<'_> {
                 return self.engine.call("POST", &path, None)?.expect(204).map(drop);
             }
         };
-        let answer = self.manager.call("POST", &path, Some(&body))?;
-        answer.expect(status).map(drop)
+        let response = self.manager.call("POST", &path, Some(&body))?;
+        response.expect(status).map(drop)
     }
 
     /// Returns the outcome, and whether a failed task is listed. Fails while the step is under way.

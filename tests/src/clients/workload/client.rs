@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::{Role, Shared, VersionedSecret, backup, data_for};
 use crate::{
-    Answer, Engine, Random,
+    Engine, Random, ApiResponse,
     history::{Event, Fate, Kind, Read, Write},
 };
 
@@ -114,9 +114,9 @@ impl<'a> Client<'a> {
     ) -> Result<Value> {
         // Without a connection, nothing was sent.
         let mut connection = self.engine.connect()?;
-        let (answer, span) = self.shared.timed(|| connection.call(method, path, body));
-        let fate = fate(&answer);
-        let response = answer.as_ref().ok().and_then(|it| it.json().ok());
+        let (reply, span) = self.shared.timed(|| connection.call(method, path, body));
+        let fate = fate(&reply);
+        let response = reply.as_ref().ok().and_then(|it| it.json().ok());
         let response = response.unwrap_or_default();
         if fate == Fate::Done {
             if let Write::Update { version, .. } = &mut write {
@@ -129,7 +129,7 @@ impl<'a> Client<'a> {
             }
         }
         self.record(Event::Write(write, fate, span));
-        let status = answer?.status;
+        let status = reply?.status;
         ensure!(fate == Fate::Done, "{path}: {status}: {response}");
         Ok(response)
     }
@@ -291,8 +291,8 @@ impl<'a> Client<'a> {
             self.engine
                 .call("POST", "/waxseal/v1/backup", Some(&request))
         };
-        let (answer, span) = self.shared.timed(call);
-        let contents = backup::contents(self.shared, &answer?.expect(200)?.body);
+        let (response, span) = self.shared.timed(call);
+        let contents = backup::contents(self.shared, &response?.expect(200)?.body);
         self.record(Event::Backup(
             contents.map_err(|it| format!("{it:#}")),
             span,
@@ -315,12 +315,12 @@ fn collection(kind: Kind) -> &'static str {
 }
 
 /// Classifies the outcome of a write. An error is a definite rejection unless it says otherwise.
-fn fate(answer: &Result<Answer>) -> Fate {
-    let Ok(answer) = answer else {
+fn fate(response: &Result<ApiResponse>) -> Fate {
+    let Ok(response) = response else {
         return Fate::Unknown;
     };
-    let text = String::from_utf8_lossy(&answer.body);
-    if answer.status.is_success() {
+    let text = String::from_utf8_lossy(&response.body);
+    if response.status.is_success() {
         Fate::Done
     } else if INCONCLUSIVE.iter().any(|marker| text.contains(marker)) {
         Fate::Unknown

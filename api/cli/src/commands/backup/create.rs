@@ -89,12 +89,12 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
             Some((args.file.clone(), new.ok_or_else(taken)?))
         }
     };
-    let (headers, mut answer) = client.post_for_stream("/waxseal/v1/backup", &body).await?;
+    let (headers, mut response) = client.post_for_stream("/waxseal/v1/backup", &body).await?;
     let version = headers
         .get("waxseal-state-version")
         .and_then(|it| it.to_str().ok()?.parse().ok());
     let Some((path, mut new)) = new else {
-        while let Some(part) = next_body_chunk(&mut answer, "the backup").await? {
+        while let Some(part) = next_body_chunk(&mut response, "the backup").await? {
             output::raw(&part)?;
         }
         sync_stdout().map_err(failed)?;
@@ -102,7 +102,7 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
         return Ok(());
     };
     let mut bytes = 0;
-    while let Some(part) = next_body_chunk(&mut answer, "the backup").await? {
+    while let Some(part) = next_body_chunk(&mut response, "the backup").await? {
         new.file.write_all(&part).map_err(failed)?;
         bytes += part.len();
     }

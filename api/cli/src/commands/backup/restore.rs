@@ -96,15 +96,15 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
     };
     let mut content = opened.content;
     let body = streamed_body(&options, move |out| io::copy(&mut content, out).map(drop));
-    let answer: Restored = client.post_stream("/waxseal/v1/restore", body).await?;
+    let response: Restored = client.post_stream("/waxseal/v1/restore", body).await?;
     // Deliver the new unlock key before anything else can fail.
-    let print = async |result: &mut Value| print_result(client, &answer, result).await;
+    let print = async |result: &mut Value| print_result(client, &response, result).await;
     let printed = delivery::report(client, args.format, print).await;
     printed.map_err(|it| it.hint("the cluster is restored, so don't restore it again"))?;
     let steps = async {
-        next_steps::print(client, &answer, approves_later).await?;
-        if answer.waiting == 0 || approves_later {
-            readmit_nodes(client, answer.waiting > 0, args.wait).await?;
+        next_steps::print(client, &response, approves_later).await?;
+        if response.waiting == 0 || approves_later {
+            readmit_nodes(client, response.waiting > 0, args.wait).await?;
         }
         Ok(())
     };

@@ -360,7 +360,7 @@ pub(crate) async fn tasks(client: &Client, kind: Kind, args: ShowArgs) -> Result
         };
         let since = ago(&task.since);
         let version = shown_version(&task);
-        let read = task.read.answer().to_owned();
+        let read = task.read.label().to_owned();
         table.row([task.name, task.node, version, since, read, note]);
     }
     table.print()?;

@@ -167,17 +167,17 @@ impl Credentials {
         Ok(value)
     }
 
-    fn from_helper_response(answer: HelperResponse, registry: &str) -> Credentials {
+    fn from_helper_response(response: HelperResponse, registry: &str) -> Credentials {
         let registry = registry.to_owned();
-        match answer.username.as_str() {
+        match response.username.as_str() {
             TOKEN_USER => Credentials {
-                identitytoken: answer.secret,
+                identitytoken: response.secret,
                 serveraddress: registry,
                 ..Credentials::default()
             },
             _ => Credentials {
-                username: answer.username,
-                password: answer.secret,
+                username: response.username,
+                password: response.secret,
                 serveraddress: registry,
                 ..Credentials::default()
             },
@@ -283,23 +283,23 @@ async fn run_credential_helper(
             // If the helper doesn't read its input, its exit code reports the problem.
             let _ = input.write_all(registry.as_bytes()).await;
         }
-        let mut answer = Zeroizing::new(Vec::new());
+        let mut response = Zeroizing::new(Vec::new());
         if let Some(output) = helper.stdout.take() {
             let mut output = output.take(MAX_RESPONSE_BYTES);
-            output.read_to_end(&mut answer).await.map_err(failed)?;
+            output.read_to_end(&mut response).await.map_err(failed)?;
         }
-        Ok::<_, Failure>((helper.wait().await.map_err(failed)?, answer))
+        Ok::<_, Failure>((helper.wait().await.map_err(failed)?, response))
     };
     let asked = timeout(HELPER_TIMEOUT, asked).await;
-    let (status, answer) = asked
+    let (status, response) = asked
         .map_err(|_| wrong(format!("no response within {} s", HELPER_TIMEOUT.as_secs())))??;
     if status.success() {
-        let answer =
-            read_json(&answer).map_err(|_| wrong("its response is malformed".to_owned()))?;
-        return Ok(Some(Credentials::from_helper_response(answer, registry)));
+        let response =
+            read_json(&response).map_err(|_| wrong("its response is malformed".to_owned()))?;
+        return Ok(Some(Credentials::from_helper_response(response, registry)));
     }
     // All credential helpers print this message when they have no entry for the registry.
-    if answer.starts_with(b"credentials not found") {
+    if response.starts_with(b"credentials not found") {
         return Ok(None);
     }
     Err(wrong(status.to_string()))
@@ -423,8 +423,8 @@ mod tests {
     async fn helped(script: &str) -> Result<Option<Credentials>, String> {
         let mut helper = Command::new("sh");
         helper.args(["-c", script]);
-        let answer = run_credential_helper(helper, "docker-credential-x", "r.example:5000").await;
-        answer.map_err(|failure| failure.message)
+        let response = run_credential_helper(helper, "docker-credential-x", "r.example:5000").await;
+        response.map_err(|failure| failure.message)
     }
 
     #[tokio::test]

@@ -176,10 +176,10 @@ impl DaemonContext {
             signature,
         };
         let mut machines = channel.machines();
-        let answer = tokio::time::timeout(CALL_TIMEOUT, machines.unlock(request)).await;
-        let answer = answer.map_err(|_| refused("the request timed out"))?;
-        let answer = answer.map_err(|status| refused(status.message()))?;
-        let secret = Zeroizing::new(answer.into_inner().secret);
+        let response = tokio::time::timeout(CALL_TIMEOUT, machines.unlock(request)).await;
+        let response = response.map_err(|_| refused("the request timed out"))?;
+        let response = response.map_err(|status| refused(status.message()))?;
+        let secret = Zeroizing::new(response.into_inner().secret);
         UnlockKey::from_slice(&secret).map_err(|_| PeersError::WrongSecret)
     }
 }

@@ -32,9 +32,9 @@ async fn headers_cannot_claim_another_caller() {
     let mut request = Request::new(IssueNodeCertificateRequest::default());
     let value = "swarm-manager".parse().unwrap();
     request.metadata_mut().insert("forwarded_cert_ou", value);
-    let answer = joiner.node_ca().issue_node_certificate(request).await;
+    let response = joiner.node_ca().issue_node_certificate(request).await;
     assert_eq!(
-        answer.unwrap().into_inner().node_id,
+        response.unwrap().into_inner().node_id,
         "- follower 127.0.0.1 0 false false"
     );
 }
@@ -68,8 +68,8 @@ async fn services_for_managers_refuse_other_callers() {
     }
     // A manager passes the check, although this server doesn't implement these services.
     let manager = world.dial(&world.leader, "follower", Role::Manager).await;
-    let answer = beat(&manager, "/waxseal.v1.Control/Propose", &[]).await;
-    assert_eq!(code(answer), Code::Unimplemented);
+    let response = beat(&manager, "/waxseal.v1.Control/Propose", &[]).await;
+    assert_eq!(code(response), Code::Unimplemented);
 }
 
 #[tokio::test]

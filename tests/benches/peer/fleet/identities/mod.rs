@@ -108,8 +108,8 @@ fn first_certificates(host: &mut Host, server: &Server, keys: &[Joiner]) -> Resu
     let (run, engine) = (Run::new(host, keys, MAX_SIGN_BATCH), server.engine.clone());
     let begin = Instant::now();
     let creating = std::thread::spawn(move || {
-        let answer = engine.call("POST", "/services/create", Some(&spec))?;
-        answer.expect(201).map(drop)
+        let response = engine.call("POST", "/services/create", Some(&spec))?;
+        response.expect(201).map(drop)
     });
     let signed = run.sign_all(host);
     let took = begin.elapsed();

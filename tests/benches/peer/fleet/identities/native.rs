@@ -175,8 +175,8 @@ impl<'m> Worker<'m> {
 
     fn remove(&self, service: &str) -> Result<()> {
         let path = format!("/services/{service}");
-        let answer = self.manager.engine.call("DELETE", &path, None)?;
-        answer.expect(200).map(drop)
+        let response = self.manager.engine.call("DELETE", &path, None)?;
+        response.expect(200).map(drop)
     }
 
     fn wait_until_idle(&self) -> Result<()> {

@@ -209,6 +209,6 @@ pub(crate) async fn identify(
             Err(_) => None,
         }
     };
-    let answer = timeout(PROBE_TIMEOUT, asking).await;
-    answer.ok().flatten().or(leaderless)
+    let response = timeout(PROBE_TIMEOUT, asking).await;
+    response.ok().flatten().or(leaderless)
 }

@@ -261,10 +261,10 @@ fn signs_nothing(manager: &Node, name: &str) -> Result<()> {
     manager.host.set_clock(-HOURS);
     // 1. Writes still succeed, and the operator can see the problem.
     let body = json!({"Name": format!("past-{name}"), "Data": "eA=="});
-    let answer = manager
+    let response = manager
         .engine
         .call("POST", "/secrets/create", Some(&body))?;
-    answer.expect(201)?;
+    response.expect(201)?;
     eventually("the operator is told", SOON, || {
         let status = manager.cli.ok(&["status"])?;
         ensure!(is_told(&status), "{status}");
