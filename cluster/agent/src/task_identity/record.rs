@@ -1,4 +1,4 @@
-//! The record from which a restarted daemon resumes a task's identity. See `FORMATS.md`.
+//! The record from which a restarted daemon resumes a task's identity. See `docs/reference/formats.md`.
 
 use std::time::Duration;
 

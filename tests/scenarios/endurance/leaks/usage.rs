@@ -14,7 +14,7 @@ use waxseal_tests::{Waxseal, mounts_below};
 const RAFT_BYTES: u64 = 200 << 20;
 /// The latest snapshot, the one before it, and two that are kept for live copies.
 const MAX_SNAPSHOTS: usize = 4;
-/// What a record can add to an audit file besides its text (see FORMATS.md).
+/// What a record can add to an audit file besides its text (see docs/reference/formats.md).
 const AUDIT_RECORD_OVERHEAD: u64 = 37;
 /// Allowance for the header of one audit file.
 const AUDIT_FILE_OVERHEAD: u64 = 4096;
