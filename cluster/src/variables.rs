@@ -101,7 +101,9 @@ pub(crate) fn have_changed(task: &Task, spec: &ServiceSpec) -> bool {
 /// Returns a message for the service's owner. The scheduler rejects such a task.
 pub fn of_task(task: &Task) -> Result<Vec<Variable<'_>>, String> {
     let container = task.spec().container.as_ref();
-    container.map_or(Ok(Vec::new()), |it| resolve(&task.variables, it))
+    container.map_or(Ok(Vec::new()), |container| {
+        resolve(&task.variables, container)
+    })
 }
 
 impl State {
@@ -132,10 +134,10 @@ impl State {
         let before = old.and_then(|old| resolve(&before, container_of(old)?).ok());
         for variable in resolve(&new, container).map_err(Refusal::invalid)? {
             // A secret's bad version doesn't block other changes, such as scaling the service.
-            let is_known = before.iter().flatten().any(|it| *it == variable);
+            let is_known = before.iter().flatten().any(|other| *other == variable);
             let id = &variable.secret.secret_id;
             if !is_known
-                && (self.secret(id)).is_some_and(|it| scope.sees::<Secret>(self, it))
+                && (self.secret(id)).is_some_and(|secret| scope.sees::<Secret>(self, secret))
                 && !self.is_template(PayloadId::secret(id))
                 && let Some(data) = self.secret_payload(id)
             {
@@ -157,15 +159,16 @@ impl State {
         let users: BTreeSet<&str> = self.services_using(PayloadId::secret(id)).collect();
         for spec in users
             .into_iter()
-            .filter_map(|it| self.service(it)?.spec.as_ref())
+            .filter_map(|id| self.service(id)?.spec.as_ref())
         {
             let requested = requested(spec);
-            let variables = container_of(spec).and_then(|it| resolve(&requested, it).ok());
+            let variables =
+                container_of(spec).and_then(|container| resolve(&requested, container).ok());
             // The client may not be allowed to see the service, so the error doesn't name it.
             if let Some(variable) = variables
                 .iter()
                 .flatten()
-                .find(|it| it.secret.secret_id == id)
+                .find(|variable| variable.secret.secret_id == id)
             {
                 return Err(Refusal::invalid(format!(
                     "can't update secret {}, which a service uses as an environment variable: in \
@@ -198,7 +201,9 @@ impl State {
     /// accepts. A template can read any of the task's secrets and configs.
     fn has_variable_from(&self, task: &Task, is_selected: impl Fn(PayloadId<'_>) -> bool) -> bool {
         let variables = of_task(task).unwrap_or_default();
-        let mut ids = variables.iter().map(|it| it.secret.secret_id.as_str());
+        let mut ids = variables
+            .iter()
+            .map(|variable| variable.secret.secret_id.as_str());
         if ids
             .clone()
             .any(|id| self.is_template(PayloadId::secret(id)))
@@ -268,7 +273,7 @@ fn check_name(name: &str, container: &ContainerSpec) -> Result<(), String> {
             )
         });
     }
-    let is_set = |name| (container.env.iter()).any(|it| it.split('=').next() == Some(name));
+    let is_set = |name| (container.env.iter()).any(|entry| entry.split('=').next() == Some(name));
     if name == LAUNCHER_VARIABLE || is_set(LAUNCHER_VARIABLE) {
         Err(format!(
             "the variable {LAUNCHER_VARIABLE} is reserved in services with `{LABEL}` labels; use \
@@ -323,16 +328,16 @@ fn check_targets(container: &ContainerSpec, variables: &[Variable<'_>]) -> Resul
         // In most images, /var/run is a link to /run.
         let files = variables
             .iter()
-            .flat_map(|it| [it.path.clone(), format!("/var{}", it.path)]);
-        let launchers = LAUNCHER_DIRECTORIES.map(|it| format!("{it}/docker-init"));
+            .flat_map(|variable| [variable.path.clone(), format!("/var{}", variable.path)]);
+        let launchers = LAUNCHER_DIRECTORIES.map(|dir| format!("{dir}/docker-init"));
         let mut needed = files
             .chain(launchers)
             .chain(["/var/run/secrets".to_owned()]);
         covers_launcher(target)
-            || needed.any(|it| it == start || has_template && it.starts_with(&start))
+            || needed.any(|target| target == start || has_template && target.starts_with(&start))
     };
-    let mut files = secrets.chain(configs).map(|it| it.name.as_str());
-    let mut mounts = container.mounts.iter().map(|it| it.target.as_str());
+    let mut files = secrets.chain(configs).map(|target| target.name.as_str());
+    let mut mounts = container.mounts.iter().map(|mount| mount.target.as_str());
     match files
         .find(covers_launcher)
         .or_else(|| mounts.find(is_in_the_way))

@@ -36,13 +36,15 @@ fn main() -> Result<(), Box<dyn Error>> {
     rustc.args(OPTIONS.map(|option| format!("-C{option}")));
     // Other flags, such as those for sanitizers, could make the program need a runtime library.
     let flags = env::var("CARGO_ENCODED_RUSTFLAGS").unwrap_or_default();
-    let mut flags = flags.rsplit('\x1f').map(|it| it.trim_start_matches("-C"));
+    let mut flags = flags
+        .rsplit('\x1f')
+        .map(|flag| flag.trim_start_matches("-C"));
     let linker = flags
-        .find_map(|it| it.strip_prefix("linker="))
+        .find_map(|flag| flag.strip_prefix("linker="))
         .map(str::to_owned);
     let linker = linker.or_else(|| env::var("RUSTC_LINKER").ok());
     // A C compiler adds its own entry point unless it's told not to. A plain linker doesn't.
-    if !linker.as_ref().is_some_and(|it| it.ends_with("ld")) {
+    if !linker.as_ref().is_some_and(|linker| linker.ends_with("ld")) {
         rustc.arg("-Clink-arg=-nostdlib");
     }
     rustc.args(linker.map(|linker| format!("-Clinker={linker}")));

@@ -166,8 +166,8 @@ pub fn is_compound_duration(text: &str) -> bool {
 
 /// Parses one number and its unit, and returns the remaining text.
 fn first_term(text: &str) -> Option<(Duration, &str)> {
-    let (number, rest) = text.split_at(text.find(|it: char| !it.is_ascii_digit())?);
-    let end = rest.find(|it: char| it.is_ascii_digit());
+    let (number, rest) = text.split_at(text.find(|c: char| !c.is_ascii_digit())?);
+    let end = rest.find(|c: char| c.is_ascii_digit());
     let (unit, rest) = rest.split_at(end.unwrap_or(rest.len()));
     let unit = match unit {
         "ms" => Duration::from_millis(1),

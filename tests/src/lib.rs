@@ -23,7 +23,7 @@ pub use checks::search::{Finding, Markers, find};
 pub use checks::wait::{assume_slow_checks, eventually, holds_for, stretched};
 pub use clients::cli::{Cli, Output};
 pub use clients::console::{Console, Reply, http_request};
-pub use clients::engine::{Connection, Engine, ApiResponse, raw_exchange};
+pub use clients::engine::{ApiResponse, Connection, Engine, raw_exchange};
 pub use clients::load::{Acknowledged, SecretLoad};
 pub use clients::user::UserContext;
 pub use clients::workload::Workload;

@@ -201,10 +201,15 @@ mod tests {
         let help = root.clone().render_help().to_string();
         assert!(help.lines().all(|line| line.len() <= 100), "{help}");
         let sections = super::HEADINGS.map(|(heading, _)| {
-            let section = help.split("\n\n").find(|it| it.starts_with(heading));
+            let section = help
+                .split("\n\n")
+                .find(|section| section.starts_with(heading));
             section.unwrap_or_else(|| panic!("no {heading} in {help}"))
         });
-        for command in root.get_subcommands().filter(|it| !it.is_hide_set()) {
+        for command in root
+            .get_subcommands()
+            .filter(|command| !command.is_hide_set())
+        {
             let row = format!("\n  {} ", command.get_name());
             assert_eq!(sections.concat().matches(&row).count(), 1, "{row}");
         }

@@ -80,7 +80,7 @@ fn is_docker_only(path: &str, word: &str) -> bool {
         None => word == pattern,
     };
     DOCKER_ONLY.iter().any(|(commands, words)| {
-        commands.split(',').any(|it| it == path) && words.split(' ').any(matches)
+        commands.split(',').any(|command| command == path) && words.split(' ').any(matches)
     })
 }
 
@@ -95,7 +95,7 @@ mod tests {
             let names = path.split_whitespace();
             let command = names.fold(&root, |it, name| it.find_subcommand(name).unwrap());
             let subcommands = command.get_subcommands();
-            let mut own = Vec::from_iter(subcommands.map(|it| it.get_name().to_owned()));
+            let mut own = Vec::from_iter(subcommands.map(|command| command.get_name().to_owned()));
             for arg in command.get_arguments() {
                 own.extend(arg.get_long().map(|long| format!("--{long}")));
                 own.extend(arg.get_short().map(|short| format!("-{short}")));

@@ -41,15 +41,15 @@ pub(crate) async fn loses_quorum(
     is_lost: impl Fn(&Manager) -> bool,
 ) -> Result<bool, Failure> {
     let mut voters = client.managers().await?.managers;
-    voters.retain(|it| it.voter);
-    let rest: Vec<_> = voters.iter().filter(|it| !is_lost(it)).collect();
+    voters.retain(|manager| manager.voter);
+    let rest: Vec<_> = voters.iter().filter(|manager| !is_lost(manager)).collect();
     let members = match loss {
         Loss::Removed => rest.len(),
         Loss::CutOff => voters.len(),
     };
     let reachable = rest
         .iter()
-        .filter(|it| it.reachability == Reachability::Reachable);
+        .filter(|manager| manager.reachability == Reachability::Reachable);
     Ok(!rest.is_empty() && reachable.count() <= members / 2)
 }
 

@@ -70,7 +70,7 @@ pub(crate) fn check_filter<T: AsRef<str>>(
 ) -> Result<(), Failure> {
     let known: Vec<_> = known.split(' ').collect();
     for filter in filters {
-        if let Some((_, value)) = filter.as_ref().split_once('=').filter(|it| it.0 == key) {
+        if let Some((_, value)) = filter.as_ref().split_once('=').filter(|pair| pair.0 == key) {
             check_vocabulary(key, value, &known)?;
         }
     }

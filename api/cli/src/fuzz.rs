@@ -20,7 +20,8 @@ pub fn daemon_config(file: &[u8]) -> Result<DaemonConfig, String> {
 /// Returns the `X-Registry-Auth` header for a registry in Docker's `config.json`.
 pub fn registry_header(config: &[u8], registry: &str) -> Result<Option<HeaderValue>, String> {
     let stored = parse_env_config(config).and_then(|config| config.stored(registry));
-    let header = stored.and_then(|stored| stored.map(|it| it.header()).transpose());
+    let header =
+        stored.and_then(|stored| stored.map(|credentials| credentials.header()).transpose());
     header.map_err(|failure| failure.message)
 }
 

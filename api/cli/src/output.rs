@@ -375,7 +375,7 @@ fn span(span: time::Duration) -> String {
 /// Prints PEM keys with a comma on its own line between them. Vault requires the commas, and PEM
 /// parsers skip them.
 pub(crate) fn public_keys(pem: &str) -> Result<(), Failure> {
-    for (index, text) in pem.lines().filter(|it| !it.is_empty()).enumerate() {
+    for (index, text) in pem.lines().filter(|line| !line.is_empty()).enumerate() {
         if index > 0 && text.starts_with("-----BEGIN") {
             line(",")?;
         }

@@ -149,7 +149,7 @@ impl Wait {
         };
         // The demo handles signals itself, so it has no such scope.
         let on_interrupt = |message, exit| {
-            let _ = ON_INTERRUPT.try_with(|it| it.send_replace((message, exit)));
+            let _ = ON_INTERRUPT.try_with(|sender| sender.send_replace((message, exit)));
         };
         on_interrupt(format!("stopped waiting; {hint}"), self.interrupt_exit);
         let outcome = self.poll(check).await;
@@ -227,11 +227,15 @@ impl Wait {
     fn timed_out(&self, cause: Option<Failure>) -> Failure {
         let limit = exact_duration(self.timeout.unwrap_or(OUTAGE_TIMEOUT));
         let mut message = format!("timed out after {limit} waiting for {}", self.goal);
-        let reason = cause.as_ref().map_or(&self.state, |it| &it.message);
+        let reason = cause
+            .as_ref()
+            .map_or(&self.state, |failure| &failure.message);
         if !reason.is_empty() {
             message += &format!(": {reason}");
         }
-        let exit = cause.map_or(Exit::Refused, |it| self.outage_exit.unwrap_or(it.exit));
+        let exit = cause.map_or(Exit::Refused, |failure| {
+            self.outage_exit.unwrap_or(failure.exit)
+        });
         Failure {
             hint: self.hint.clone(),
             ..Failure::new(exit, message)

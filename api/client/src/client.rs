@@ -348,7 +348,7 @@ fn decode_error_response(head: &Parts, response: &[u8]) -> Error {
         body.message
     };
     let header = head.headers.get(UnknownValue::HINT_HEADER);
-    let (message, hint) = match header.and_then(|it| it.to_str().ok()) {
+    let (message, hint) = match header.and_then(|value| value.to_str().ok()) {
         Some(hint) => (format!("{message}; {hint}"), Some(hint.to_owned())),
         None => (message, body.problem.hint),
     };

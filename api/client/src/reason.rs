@@ -34,7 +34,7 @@ pub(crate) fn from_response(headers: &HeaderMap, message: &str) -> Option<ErrorR
     let message = without_rpc_prefix(message);
     let found = RELEASED_MESSAGES
         .iter()
-        .find(|it| message.starts_with(it.0));
+        .find(|entry| message.starts_with(entry.0));
     found.map(|(_, reason)| *reason)
 }
 

@@ -55,7 +55,7 @@ impl<'a> Context<'a> {
     /// Returns the findings about the object with this ID, worst first.
     pub(crate) fn findings(&self, id: &str) -> impl Iterator<Item = &Finding> {
         let all = self.diagnosis.findings.iter();
-        all.filter(move |it| it.subject.id == id)
+        all.filter(move |finding| finding.subject.id == id)
     }
 
     /// Returns the findings that aren't notices, worst first.

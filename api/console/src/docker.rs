@@ -12,7 +12,9 @@ use waxseal_api_types::docker::{ServiceStatus, ServiceSummary, UpdateState};
 
 /// Returns the stack that deployed an object, or an empty string.
 pub(crate) fn stack(labels: &Labels) -> &str {
-    labels.get("com.docker.stack.namespace").map_or("", |it| it)
+    labels
+        .get("com.docker.stack.namespace")
+        .map_or("", |stack| stack)
 }
 
 pub(crate) struct Service {
@@ -35,7 +37,7 @@ impl Service {
     }
 
     pub(crate) fn update_state(&self) -> Option<&UpdateState> {
-        self.update_status.as_ref().map(|it| &it.state)
+        self.update_status.as_ref().map(|status| &status.state)
     }
 
     pub(crate) fn is_updating(&self) -> bool {

@@ -67,7 +67,9 @@ impl Session {
     pub(crate) fn admit<'a, B>(&self, request: &'a Request<B>) -> Admission<'a> {
         // 1. Check the host.
         let (uri, headers) = (request.uri(), request.headers());
-        let host = headers.get(header::HOST).and_then(|it| it.to_str().ok());
+        let host = headers
+            .get(header::HOST)
+            .and_then(|value| value.to_str().ok());
         let host = host.unwrap_or_default();
         let (name, port) = host.rsplit_once(':').unwrap_or((host, "80"));
         if !["127.0.0.1", "localhost"].contains(&name) || port.parse() != Ok(self.port) {
@@ -81,7 +83,7 @@ impl Session {
         };
         // 3. Exchange the token. This comes before the cookie, so that a link that was opened in a
         //    browser never remains valid.
-        if let Some(sent) = uri.query().and_then(|it| it.strip_prefix("token=")) {
+        if let Some(sent) = uri.query().and_then(|query| query.strip_prefix("token=")) {
             let used = self.token.lock().take_if(|token| is_same(sent, token));
             if used.is_some() {
                 return Admission::SignedIn;
@@ -90,7 +92,8 @@ impl Session {
         // 4. Check the cookie. Another local server can add cookies with the same name.
         let lines = headers.get_all(header::COOKIE).iter();
         let lines = lines.flat_map(|line| line.as_bytes().split(|byte| *byte == b';'));
-        let mut cookies = lines.filter_map(|it| str::from_utf8(it).ok()?.trim().split_once('='));
+        let mut cookies =
+            lines.filter_map(|line| str::from_utf8(line).ok()?.trim().split_once('='));
         if cookies.any(|(name, value)| name == COOKIE && is_same(value, &self.cookie)) {
             Admission::Allowed(path)
         } else {

@@ -58,7 +58,7 @@ pub(crate) async fn read(
         };
         configs.extend(parsed.config);
         let platforms = parsed.description.platforms.iter().flatten();
-        let ranks: Vec<_> = platforms.map(|it| rank(it, wanted)).collect();
+        let ranks: Vec<_> = platforms.map(|platform| rank(platform, wanted)).collect();
         let best = ranks.iter().flatten().min();
         let entries = ranks.iter().zip(parsed.manifests);
         for (_, digest) in entries.filter(|(it, _)| it.is_some() && it.as_ref() == best) {
@@ -122,7 +122,7 @@ pub(crate) fn parse(content: &[u8]) -> Result<HealthConfig, RegistryError> {
     })?;
     let check = image.config.healthcheck;
     let time = |nanos: i64| {
-        let nanos = nanos.try_into().ok().filter(|it| *it != 0)?;
+        let nanos = nanos.try_into().ok().filter(|nanos| *nanos != 0)?;
         Duration::from_nanos(nanos).try_into().ok()
     };
     let kind = check.test.first().map(|it| it.chars().take(16).collect());

@@ -37,7 +37,7 @@ pub(crate) enum Reach {
 pub(crate) async fn reach(url: &Url, local: &LocalRegistries) -> Result<Reach, RegistryError> {
     let is_this = |registry: &String| {
         let granted = Url::parse(&format!("{}://{registry}", url.scheme()));
-        granted.is_ok_and(|it| it.origin() == url.origin())
+        granted.is_ok_and(|other| other.origin() == url.origin())
     };
     match local {
         LocalRegistries::Granted(granted) if !granted.iter().any(is_this) => {}
@@ -57,14 +57,14 @@ pub(crate) async fn reach(url: &Url, local: &LocalRegistries) -> Result<Reach, R
 pub(crate) async fn addresses(url: &Url) -> Vec<IpAddr> {
     let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
     match timeout(CONNECT_TIMEOUT, lookup_host((host, 0))).await {
-        Ok(Ok(found)) => found.map(|it| it.ip().to_canonical()).collect(),
+        Ok(Ok(found)) => found.map(|addr| addr.ip().to_canonical()).collect(),
         _ => Vec::new(),
     }
 }
 
 /// A connection to an unspecified address, such as `0.0.0.0`, also reaches this host.
 fn is_local(address: IpAddr) -> bool {
-    let is_local = |it: std::net::Ipv4Addr| matches!(it.octets(), [0 | 127, ..] | [169, 254, ..]);
+    let is_local = |ip: std::net::Ipv4Addr| matches!(ip.octets(), [0 | 127, ..] | [169, 254, ..]);
     match address {
         IpAddr::V4(it) => is_local(it),
         // `to_ipv4` turns `::` and `::1` into addresses that start with 0.
@@ -80,7 +80,7 @@ impl Resolve for RemoteResolver {
     fn resolve(&self, name: Name) -> Resolving {
         Box::pin(async move {
             let found: Vec<_> = lookup_host((name.as_str(), 0)).await?.collect();
-            if found.iter().any(|it| is_local(it.ip())) {
+            if found.iter().any(|addr| is_local(addr.ip())) {
                 return Err(io::Error::other("the name now has a local address").into());
             }
             Ok(Box::new(found.into_iter()) as Addrs)

@@ -312,10 +312,10 @@ async fn check_times(
     };
     let (registries, anonymous) = (Registries::default(), RegistryCredentials::default());
     let checks = registries.health_checks(&image, &anonymous).await;
-    let checks = checks.map_err(|it| it.to_string())?;
+    let checks = checks.map_err(|error| error.to_string())?;
     Ok(checks
         .iter()
-        .map(|it| it.time_to_fail().whole_seconds())
+        .map(|check| check.time_to_fail().whole_seconds())
         .collect())
 }
 

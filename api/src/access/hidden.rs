@@ -24,7 +24,7 @@ impl Guard {
         status: StatusCode,
     ) -> Option<String> {
         let is_missing = status == StatusCode::NOT_FOUND;
-        let is_allowed = permission.is_some_and(|it| it.is_held_by(grant.role));
+        let is_allowed = permission.is_some_and(|permission| permission.is_held_by(grant.role));
         if is_allowed && grant.scope == Scope::All && !is_missing {
             return None;
         }
@@ -61,7 +61,7 @@ fn hidden_in_filters(state: &State, scope: &Scope, call: &Call) -> Option<String
         .take(MAX_FILTER_VALUES);
     let mut names = names.filter(|name| !scope.sees_any(state, name));
     let labels = filters.values("label").iter().take(MAX_FILTER_VALUES);
-    let mut stacks = labels.filter_map(|it| it.strip_prefix(STACK_LABEL)?.strip_prefix('='));
+    let mut stacks = labels.filter_map(|stack| stack.strip_prefix(STACK_LABEL)?.strip_prefix('='));
     let object = names.find_map(|name| scope.hidden(state, name));
     object.or_else(|| stacks.find_map(|stack| scope.hidden_stack(state, stack)))
 }

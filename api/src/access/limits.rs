@@ -134,7 +134,7 @@ tokio::task_local! {
 pub(crate) fn count_records(op: &Op) -> Result<(), ApiError> {
     reserve_records(match op {
         Op::ImportSecrets(op) => {
-            op.created.len() + op.updated.as_ref().map_or(0, |it| it.changes.len())
+            op.created.len() + op.updated.as_ref().map_or(0, |op| op.changes.len())
         }
         Op::ChangeVersions(op) => op.changes.len(),
         _ => 1,
@@ -213,12 +213,14 @@ impl Limits {
     ) -> Result<Option<StreamPermit>, ApiError> {
         use Permission::{Deploy, ReadAudit, ReadEvents, ReadLogs};
         if matches!(permission, Deploy | ReadLogs) {
-            self.with(actor, |it| take_records(&it.writes, 1))?;
+            self.with(actor, |usage| take_records(&usage.writes, 1))?;
         }
         if !matches!(permission, ReadEvents | ReadLogs | ReadAudit) {
             return Ok(None);
         }
-        let own = self.with(actor, |it| Arc::clone(&it.streams).try_acquire_owned());
+        let own = self.with(actor, |usage| {
+            Arc::clone(&usage.streams).try_acquire_owned()
+        });
         match (own, Arc::clone(&self.streams).try_acquire_owned()) {
             (Ok(own), Ok(shared)) => Ok(Some(StreamPermit([own, shared]))),
             _ => Err(too_many(format!(
@@ -235,7 +237,7 @@ impl Limits {
         actor: &Actor,
         handler: F,
     ) -> impl Future<Output = F::Output> + use<F> {
-        let writes = self.with(actor, |it| Arc::clone(&it.writes));
+        let writes = self.with(actor, |usage| Arc::clone(&usage.writes));
         let paid = Cell::new(1);
         METER.scope(Meter { writes, paid }, handler)
     }

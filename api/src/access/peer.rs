@@ -42,7 +42,9 @@ impl Principal {
     }
 
     pub(crate) fn is_admin(&self) -> bool {
-        self.grant.as_ref().is_ok_and(|it| it.role == Role::Admin)
+        self.grant
+            .as_ref()
+            .is_ok_and(|grant| grant.role == Role::Admin)
     }
 }
 
@@ -84,7 +86,7 @@ impl Peer {
     fn new(who: Who, address: Option<IpAddr>, credential: Option<Credential>) -> Peer {
         let client = ApiClient {
             node_id: String::new(),
-            address: address.map_or_else(String::new, |it| it.to_canonical().to_string()),
+            address: address.map_or_else(String::new, |ip| ip.to_canonical().to_string()),
             credential,
         };
         let grant = Grant::without_state(&client);

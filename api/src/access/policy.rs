@@ -23,7 +23,7 @@ impl Policy {
     pub(super) fn new(operations: &[Operation]) -> Policy {
         let ours = operations
             .iter()
-            .map(|it| (it.path, it.method.clone(), it.permission));
+            .map(|op| (op.path, op.method.clone(), op.permission));
         let others = OTHER_READS.map(|(path, permission)| (path, Method::GET, permission));
         let mut paths: BTreeMap<_, Vec<_>> = BTreeMap::new();
         for (path, method, permission) in ours.chain(others) {

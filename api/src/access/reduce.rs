@@ -64,7 +64,8 @@ pub(super) async fn reduce(
         let bytes = to_bytes(body, MAX_RESPONSE_BYTES).await;
         let bytes = bytes.map_err(|_| unreadable())?;
         let mut reduced = Vec::new();
-        let written = serde_json::from_slice(&bytes).and_then(|it| write(it, fields, &mut reduced));
+        let written =
+            serde_json::from_slice(&bytes).and_then(|value| write(value, fields, &mut reduced));
         written.map_err(|_| unreadable())?;
         reduced.push(b'\n');
         head.extensions.remove::<Streamed>();
@@ -100,7 +101,7 @@ fn write(value: &RawValue, fields: &Fields, out: &mut Vec<u8>) -> serde_json::Re
         for (name, value) in serde_json::from_str::<BTreeMap<String, &RawValue>>(text)? {
             let mut nested = fields.nested.iter();
             let nested = nested.find(|(listed, _)| *listed == name || *listed == ANY);
-            let is_in = |names: &str| names.split_ascii_whitespace().any(|it| it == name);
+            let is_in = |names: &str| names.split_ascii_whitespace().any(|other| other == name);
             let is_plain = is_in(fields.plain);
             if nested.is_none() && !is_plain && !is_in(fields.null) {
                 continue;

@@ -39,7 +39,7 @@ fn allow_nulls(document: &mut Value, at: &str, fields: &Fields) {
         if let Some(target) = field.remove("$ref") {
             let either = json!([{"$ref": target}, {"type": "null"}]);
             field.insert("anyOf".to_owned(), either);
-        } else if let Some(kind) = field.get_mut("type").filter(|it| it.is_string()) {
+        } else if let Some(kind) = field.get_mut("type").filter(|kind| kind.is_string()) {
             *kind = json!([kind.take(), "null"]);
         }
     }

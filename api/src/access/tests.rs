@@ -198,7 +198,7 @@ impl World {
     fn notes(&self) -> Vec<String> {
         let notes = self.server.guard.notes.take_all().into_iter();
         notes
-            .map(|it| format!("{} {} x{}", it.action, it.request, it.count))
+            .map(|note| format!("{} {} x{}", note.action, note.request, note.count))
             .collect()
     }
 }
@@ -255,7 +255,7 @@ async fn is_turned_away(client: &Client, method: &str, path: &str) -> bool {
 #[tokio::test]
 async fn every_route_is_open_to_exactly_the_listed_roles() {
     let listed = routes().into_parts().1.into_iter();
-    let listed = listed.map(|it| (it.method.to_string(), it.path));
+    let listed = listed.map(|op| (op.method.to_string(), op.path));
     let others = OTHER_READS.map(|(path, _)| ("GET".to_owned(), path));
     let unlisted = UNLISTED.map(|(method, path)| (method.to_owned(), path));
     let all: Vec<_> = listed.chain(others).chain(unlisted).collect();
@@ -378,7 +378,7 @@ async fn only_administrators_get_a_value_from_the_cluster_object() {
     let mut expected = world.user(Role::Admin).get("/swarm").await.json();
     assert!(expected["JoinTokens"].to_string().contains("SWMTKN"));
     let fields = expected.as_object_mut().unwrap();
-    fields.values_mut().for_each(|it| *it = Value::Null);
+    fields.values_mut().for_each(|value| *value = Value::Null);
     world.notes();
     let before = world.cluster.actors().len();
     for role in [Role::Deployer, Role::Viewer] {
@@ -509,7 +509,7 @@ async fn attempts_on_hidden_objects_are_recorded_but_ordinary_lookups_are_not() 
 #[tokio::test(start_paused = true)]
 async fn each_record_of_a_request_counts_toward_the_limit() {
     let world = World::new().await;
-    let secrets = (0..300).map(|it| json!({"name": format!("shop_{it}"), "data": "eA=="}));
+    let secrets = (0..300).map(|index| json!({"name": format!("shop_{index}"), "data": "eA=="}));
     let body = json!({"secrets": Vec::from_iter(secrets)});
     let import = async |role| {
         world
@@ -613,7 +613,7 @@ async fn only_a_confined_spec_is_labeled_and_the_label_is_not_stored() {
         updated.text
     );
     world.cluster.edit(|snapshot| {
-        for spec in snapshot.services.iter().flat_map(|it| &it.spec) {
+        for spec in snapshot.services.iter().flat_map(|service| &service.spec) {
             let labels = &spec.annotations.as_ref().unwrap().labels;
             assert!(!labels.contains_key(EFFECTIVE_LABEL));
         }
@@ -678,25 +678,28 @@ async fn a_change_of_access_ends_streams_and_denies_requests() {
         snapshot
             .users
             .iter_mut()
-            .find(|it| it.id == "deployer")
+            .find(|user| user.id == "deployer")
             .unwrap()
     }
     let edits: [(Edit, &str); 6] = [
-        (|it| it.users.clear(), "was removed"),
-        (|it| deployer(it).certificates.clear(), "no longer valid"),
+        (|state| state.users.clear(), "was removed"),
         (
-            |it| deployer(it).certificates[0].revoked_at = Some(Default::default()),
+            |state| deployer(state).certificates.clear(),
+            "no longer valid",
+        ),
+        (
+            |state| deployer(state).certificates[0].revoked_at = Some(Default::default()),
             "was revoked",
         ),
         (
-            |it| deployer(it).certificates[0].not_after = Some(Default::default()),
+            |state| deployer(state).certificates[0].not_after = Some(Default::default()),
             "expired on 1970-01-01",
         ),
         (
-            |it| deployer(it).set_role(Role::Auditor),
+            |state| deployer(state).set_role(Role::Auditor),
             "needs the role deployer or viewer or admin",
         ),
-        (|it| it.confinements.clear(), "not found"),
+        (|state| state.confinements.clear(), "not found"),
     ];
     for (edit, message) in edits {
         let world = World::new().await;

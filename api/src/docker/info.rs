@@ -200,7 +200,7 @@ pub(crate) async fn info(
     let now = api.node.now();
     let swarm = swarm_info(&local, view.as_ref(), now);
     let mut warnings = vec![SOCKET_WARNING.to_owned()];
-    warnings.extend((local.warnings.iter()).map(|it| format!("WARNING: {}", it.text())));
+    warnings.extend((local.warnings.iter()).map(|warning| format!("WARNING: {}", warning.text())));
     warnings.extend(local.unlock_methods.iter().map(|way| {
         let (from, protection) = (&way.from, way.protection);
         format!("WARNING: this manager can also be unlocked with {from}: {protection}")
@@ -210,8 +210,10 @@ pub(crate) async fn info(
         let findings = check(&*api.node, &*api.store, &Request::new(Reach::Local)).await;
         // Docker's own text covers two managers.
         let summary = findings.summary().into_iter();
-        let summary = summary.filter(|it| it.code != WarningCode::TwoManagers);
-        warnings.extend(summary.map(|it| format!("WARNING: {}; {}", it.explanation, it.fix)));
+        let summary = summary.filter(|finding| finding.code != WarningCode::TwoManagers);
+        warnings.extend(
+            summary.map(|finding| format!("WARNING: {}; {}", finding.explanation, finding.fix)),
+        );
     }
     let info = SystemInfo {
         swarm: Some(swarm),

@@ -94,16 +94,16 @@ fn task_json(networks: &NetworkTable, task: &Task, version: ApiVersion) -> docke
         desired_state: task.desired_state().to_json(),
         networks_attachments: attachments_of(networks, task)
             .iter()
-            .filter_map(|it| attachment(it, version))
+            .filter_map(|other| attachment(other, version))
             .collect(),
         generic_resources: task
             .assigned_generic_resources
             .iter()
             .map(node_generic)
             .collect(),
-        job_iteration: task
-            .job_iteration
-            .map(|it| docker::Iteration { index: it.index }),
+        job_iteration: task.job_iteration.map(|version| docker::Iteration {
+            index: version.index,
+        }),
         volumes: version.is_modern().then_some(Value::Null),
     }
 }
@@ -306,8 +306,8 @@ fn is_up_to_date(state: &State, task: &Task) -> bool {
             observed_state(task),
             TaskState::Shutdown | TaskState::Orphaned
         );
-    state.service(&task.service_id).is_some_and(|it| {
-        is_current(it, task, node) && !is_replaced(state, it, task) && !has_left_node
+    state.service(&task.service_id).is_some_and(|service| {
+        is_current(service, task, node) && !is_replaced(state, service, task) && !has_left_node
     })
 }
 

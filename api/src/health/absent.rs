@@ -35,17 +35,19 @@ pub(super) fn check(inputs: &Inputs, state: &State, findings: &mut Vec<Finding>)
     let members = inputs.group.as_ref().map_or(&[][..], |it| &it.members);
     // While both halves of a split cluster have a leader, don't advise abandoning either one.
     let is_split = inputs.local.has_warning(Code::SplitCluster);
-    for node in state.nodes().filter(|it| !awaits_approval(it)) {
-        let is_member = members.iter().any(|it| it.node_id == node.id);
+    for node in state.nodes().filter(|node| !awaits_approval(node)) {
+        let is_member = members.iter().any(|member| member.node_id == node.id);
         let found = match (&inputs.probes, remedy(state, node, inputs.now)) {
             // Without a leader, the recorded state of a manager is outdated.
-            (Some(probes), _) if is_member => probes.get(&node.id).map(|it| unresponsive(node, it)),
+            (Some(probes), _) if is_member => probes
+                .get(&node.id)
+                .map(|problem| unresponsive(node, problem)),
             (None, _) if is_member && !inputs.has_leader() => None,
             (_, Some(Remedy::JoinThisSwarm)) if is_split => None,
             (_, Some(remedy)) => Some(describe(remedy, node, inputs.now)),
             (_, None) => reconnecting(node).filter(|_| inputs.has_leader()),
         };
-        findings.extend(found.map(|it| it.about(node_subject(node))));
+        findings.extend(found.map(|finding| finding.about(node_subject(node))));
     }
 }
 
@@ -118,7 +120,7 @@ fn was_replaced(state: &State, node: &Node, found_after: Duration) -> bool {
             .map(|status| status.addr.clone())
     };
     let is_other =
-        |other: &Node| port(node).is_some_and(|own| port(other).is_some_and(|it| it != own));
+        |other: &Node| port(node).is_some_and(|own| port(other).is_some_and(|port| port != own));
     let lost = node.parted_at.as_ref().or(node.state_since.as_ref());
     let Some(lost) = lost.and_then(date_time) else {
         return false;

@@ -92,8 +92,8 @@ fn autolock_off(state: &State) -> Finding {
 /// Reports a CA that nodes reject. It is only a notice if the cluster has no such node.
 fn rejected_ca(inputs: &Inputs, state: &State, cluster: &Cluster) -> Option<Finding> {
     let verdict = SigningCa::of(cluster).verdict(inputs.now);
-    let mut nodes = state.nodes().filter_map(|it| verifier_of(it));
-    let affected = nodes.find(|it| verdict.require(*it).is_err());
+    let mut nodes = state.nodes().filter_map(|node| verifier_of(node));
+    let affected = nodes.find(|verifier| verdict.require(*verifier).is_err());
     let verifier = affected.unwrap_or(Verifier::Docker);
     let (name, objection) = (verifier.name(), verdict.require(verifier).err()?);
     let found = finding(
@@ -109,7 +109,7 @@ fn rejected_ca(inputs: &Inputs, state: &State, cluster: &Cluster) -> Option<Find
 /// Names the keys that a revoked or forcibly removed manager had, if any are still in use.
 pub(crate) fn describe_exposure(state: &State) -> Option<String> {
     let (name, keys) = keys::exposure(state)?;
-    let keys = Vec::from_iter(keys.iter().map(|it| it.noun)).join(", ");
+    let keys = Vec::from_iter(keys.iter().map(|credential| credential.noun)).join(", ");
     Some(format!(
         "manager {name} was revoked or forcibly removed, but its keys are still in use: {keys}"
     ))
@@ -159,12 +159,12 @@ pub(super) fn with_backup_command(state: &State, finding: Finding) -> Finding {
 fn approvals(inputs: &Inputs, state: &State, findings: &mut Vec<Finding>) {
     let mut blocked: Vec<_> = (state
         .nodes()
-        .map(|it| (it, blockers(state, it, inputs.now))))
+        .map(|node| (node, blockers(state, node, inputs.now))))
     .collect();
     blocked.retain(|(_, blockers)| !blockers.is_empty());
     let restored = blocked
         .iter()
-        .filter(|it| it.1.contains(&Blocker::Restored));
+        .filter(|entry| entry.1.contains(&Blocker::Restored));
     let restored = restored.count();
     if restored > 0 {
         let text = format!(
@@ -255,7 +255,7 @@ fn takeover(state: &State) -> Option<Finding> {
 
 /// Lists the kinds of credentials that the cluster has, and how to check or replace each kind.
 fn recovery(state: &State, cluster: &Cluster) -> Option<Finding> {
-    let recovery = cluster.recovery.filter(|it| !it.reviewed)?;
+    let recovery = cluster.recovery.filter(|recovery| !recovery.reviewed)?;
     let cause = match recovery.cause() {
         Cause::ForceNewCluster => "was re-created with --force-new-cluster",
         Cause::Copy => "started from a copy of its data or from a shortened Raft log",
@@ -291,7 +291,7 @@ fn recovery(state: &State, cluster: &Cluster) -> Option<Finding> {
             cluster
                 .unlock_key
                 .as_ref()
-                .is_some_and(|it| !it.key.is_empty()),
+                .is_some_and(|record| !record.key.is_empty()),
             "replace the unlock key (`waxseal swarm unlock-key --rotate`)",
         ),
         (true, "repeat any rotation of a compromised root or key"),

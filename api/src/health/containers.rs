@@ -23,25 +23,27 @@ pub(super) fn check(inputs: &Inputs, state: Option<&State>, findings: &mut Vec<F
             .containers
             .iter()
             .filter(|_| inputs.is_admin());
-        findings.extend(own.filter_map(|it| describe(it, it.kind(), inputs.own_subject())));
+        findings.extend(
+            own.filter_map(|problem| describe(problem, problem.kind(), inputs.own_subject())),
+        );
         return;
     };
     for node in state.nodes() {
         for problem in inputs.report(&node.id).iter().flat_map(|it| &it.containers) {
             let task = state
                 .task(&problem.task_id)
-                .filter(|it| it.node_id == node.id);
+                .filter(|task| task.node_id == node.id);
             let service = match task {
                 Some(task) => state.service(&task.service_id),
                 // A scale-down deletes the task, so only the node still knows the service.
                 None => state
                     .service(&problem.service_id)
-                    .filter(|it| may_have_run(node, it)),
+                    .filter(|service| may_have_run(node, service)),
             };
-            let service = service.filter(|it| inputs.scope().sees::<Service>(state, it));
+            let service = service.filter(|service| inputs.scope().sees::<Service>(state, service));
             let kind = match problem.kind() {
                 // The state can be newer than the report.
-                Kind::Renamed if task.is_none_or(|it| is_final(it)) => Kind::LeftRunning,
+                Kind::Renamed if task.is_none_or(|task| is_final(task)) => Kind::LeftRunning,
                 kind => kind,
             };
             let found = describe(problem, kind, node_subject(node));

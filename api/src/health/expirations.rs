@@ -25,13 +25,13 @@ pub(super) fn check(inputs: &Inputs, state: &State, findings: &mut Vec<Finding>)
     findings.extend(
         state
             .nodes()
-            .filter_map(|it| node_certificate(inputs, state, it)),
+            .filter_map(|node| node_certificate(inputs, state, node)),
     );
     findings.extend(state.users().filter_map(|it| user_certificate(inputs, it)));
     findings.extend(
         state
             .join_tokens()
-            .filter_map(|it| join_token(inputs, state, it)),
+            .filter_map(|token| join_token(inputs, state, token)),
     );
     findings.extend(state.retained_values().filter_map(|value| {
         let end = OffsetDateTime::from_unix_timestamp(value.until).ok()?;
@@ -109,19 +109,21 @@ fn expiring(
 
 /// A node renews its certificate before the last fifth of its lifetime, if it can.
 fn node_certificate(inputs: &Inputs, state: &State, node: &Node) -> Option<Finding> {
-    let records = state.certificates_of(&node.id).filter(|it| it.is_issued());
-    let newest = records.max_by_key(|it| it.requested_at)?;
+    let records = state
+        .certificates_of(&node.id)
+        .filter(|record| record.is_issued());
+    let newest = records.max_by_key(|record| record.requested_at)?;
     let end = OffsetDateTime::from_unix_timestamp(newest.not_after).ok()?;
     let notice = Duration::seconds((newest.not_after - newest.requested_at) / 10);
     let is_connected = node.status().state() != NodeState::Down;
     let mut problems = inputs
         .report(&node.id)
         .into_iter()
-        .flat_map(|it| &it.problems);
+        .flat_map(|report| &report.problems);
     let can_renew = is_connected
         && inputs.has_leader()
         && state.cluster()?.signer_trouble.is_none()
-        && !problems.any(|it| Code::from_name(&it.code) == Code::RenewalFailed);
+        && !problems.any(|problem| Code::from_name(&problem.code) == Code::RenewalFailed);
     // A certificate that ends with its CA can't be extended, and the CA has its own finding.
     if can_renew && end - inputs.now >= notice
         || is_revoked(state, node, inputs.now)
@@ -144,9 +146,9 @@ fn user_certificate(inputs: &Inputs, user: &User) -> Option<Finding> {
     let certificates = user
         .certificates
         .iter()
-        .filter(|it| it.revoked_at.is_none());
-    let dates = certificates.filter_map(|it| {
-        let [end, start] = [it.not_after, it.issued_at].map(|it| date_time(&it?));
+        .filter(|cert| cert.revoked_at.is_none());
+    let dates = certificates.filter_map(|cert| {
+        let [end, start] = [cert.not_after, cert.issued_at].map(|at| date_time(&at?));
         Some((end?, start?))
     });
     let (end, start) = dates.max()?;

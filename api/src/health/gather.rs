@@ -79,7 +79,7 @@ pub async fn check(node: &dyn NodeControl, store: &dyn Store, request: &Request)
         // An ordinary election isn't a problem, so a thorough check waits for it to end.
         let is_settled = reports
             .as_ref()
-            .is_some_and(|it| it.is_complete && !it.awaits_nodes)
+            .is_some_and(|reports| reports.is_complete && !reports.awaits_nodes)
             && node.has_session();
         if group.is_none()
             || request.reach != Reach::Managers
@@ -134,17 +134,19 @@ async fn ask_leader(store: &dyn Store) -> Option<Reports> {
         timeout(LEADER_TIMEOUT, store.read(uses)).await.ok()?.ok()?;
     let refreshes = store.refresh_secrets(Actor::default(), Vec::new(), RefreshOptions::default());
     let (nodes, identities, refreshes) = tokio::join!(
-        fetch(true, store.node_reports(), |it| &it.node_id),
-        fetch(has_identities, store.held_identities(""), |it| &it.task_id),
-        fetch(has_origins, refreshes, |it| &it.secret_id),
+        fetch(true, store.node_reports(), |report| &report.node_id),
+        fetch(has_identities, store.held_identities(""), |identity| {
+            &identity.task_id
+        }),
+        fetch(has_origins, refreshes, |report| &report.secret_id),
     );
     let mut awaits_nodes = false;
     // A leader from an earlier release has no reports at all.
-    if let Some(nodes) = nodes.as_ref().filter(|it| !it.is_empty()) {
+    if let Some(nodes) = nodes.as_ref().filter(|nodes| !nodes.is_empty()) {
         store.with_applied_state(0, &mut |state| {
             awaits_nodes = state
                 .nodes()
-                .any(|it| !nodes.contains_key(&it.id) && should_report(it));
+                .any(|node| !nodes.contains_key(&node.id) && should_report(node));
         });
     }
     Some(Reports {
@@ -177,7 +179,7 @@ async fn fetch<T>(
     Some(
         reports
             .into_iter()
-            .map(|it| (id(&it).clone(), it))
+            .map(|item| (id(&item).clone(), item))
             .collect(),
     )
 }

@@ -11,8 +11,8 @@ pub(super) fn findings(inputs: &Inputs, cluster: Option<&State>) -> Vec<Finding>
     // Without a quorum, no manager has a session.
     let lacks_quorum = inputs.group.is_some() && !inputs.has_leader();
     let has_cause = lacks_quorum || inputs.local.is_rejected;
-    let warnings = warnings.filter(|it| it.code != Code::NoSession || !has_cause);
-    let warnings = warnings.map(|it| from_warning(inputs, cluster, it));
+    let warnings = warnings.filter(|warning| warning.code != Code::NoSession || !has_cause);
+    let warnings = warnings.map(|warning| from_warning(inputs, cluster, warning));
     state(inputs).into_iter().chain(warnings).collect()
 }
 
@@ -26,9 +26,10 @@ fn from_warning(inputs: &Inputs, cluster: Option<&State>, warning: &Warning) -> 
     if !warning.node_id.is_empty() {
         let (id, node) = (
             &warning.node_id,
-            cluster.and_then(|it| it.node(&warning.node_id)),
+            cluster.and_then(|state| state.node(&warning.node_id)),
         );
-        found = found.about(node.map_or_else(|| subject("node", id, id), |it| node_subject(it)));
+        found =
+            found.about(node.map_or_else(|| subject("node", id, id), |node| node_subject(node)));
     } else if is_about_node || is_about_reporter(code) {
         found = found.about(inputs.own_subject());
     }
@@ -75,8 +76,8 @@ fn state(inputs: &Inputs) -> Option<Finding> {
         (LocalNodeState::Error, _) => (Code::NodeFailed, format!("{name} isn't running")),
         _ if local.is_rejected => {
             let mut warnings = local.warnings.iter().filter(|_| inputs.is_admin());
-            let cause = warnings.find(|it| it.code == Code::NoSession);
-            let cause = cause.map_or("no session with a manager", |it| &it.message);
+            let cause = warnings.find(|warning| warning.code == Code::NoSession);
+            let cause = cause.map_or("no session with a manager", |warning| &warning.message);
             (Code::NodeRejected, format!("{name} has {cause}"))
         }
         (LocalNodeState::Pending, _) => (
@@ -93,7 +94,7 @@ fn state(inputs: &Inputs) -> Option<Finding> {
             format!("{name} has no session with a manager"),
         ),
         (LocalNodeState::Active, Some(group)) if group.leader.is_none() => {
-            let voters = group.members.iter().filter(|it| it.voter).count();
+            let voters = group.members.iter().filter(|member| member.voter).count();
             let text = format!(
                 "{name} can't find a leader, so you can't make changes; {} of {voters} managers must \
                  be up",
@@ -125,10 +126,10 @@ fn state(inputs: &Inputs) -> Option<Finding> {
 
 fn has_running_majority(inputs: &Inputs) -> bool {
     (inputs.group.iter().zip(&inputs.probes)).any(|(group, failed)| {
-        let voters = group.members.iter().filter(|it| it.voter);
+        let voters = group.members.iter().filter(|member| member.voter);
         let running = voters
             .clone()
-            .filter(|it| !failed.contains_key(&it.node_id));
+            .filter(|member| !failed.contains_key(&member.node_id));
         running.count() > voters.count() / 2
     })
 }

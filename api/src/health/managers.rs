@@ -36,19 +36,19 @@ pub(super) fn check(inputs: &Inputs, state: &State, findings: &mut Vec<Finding>)
     if state.cluster().is_some_and(|it| unlock_key::is_on(it)) {
         // This manager is running, even if the leader hasn't recorded that yet.
         let running =
-            managers(state).filter(|it| is_reachable(it) || it.id == inputs.local.node_id);
-        findings.extend(running.filter_map(|it| restart(inputs, state, it)));
+            managers(state).filter(|node| is_reachable(node) || node.id == inputs.local.node_id);
+        findings.extend(running.filter_map(|node| restart(inputs, state, node)));
     }
 }
 
 fn managers(state: &State) -> impl Iterator<Item = &Node> {
-    let nodes = state.nodes().map(|it| &**it);
-    nodes.filter(|it| it.manager_status.is_some())
+    let nodes = state.nodes().map(|node| &**node);
+    nodes.filter(|node| node.manager_status.is_some())
 }
 
 /// Returns the number of managers, and how many of them are reachable.
 fn count(state: &State) -> (usize, usize) {
-    let up = managers(state).filter(|it| is_reachable(it));
+    let up = managers(state).filter(|node| is_reachable(node));
     (managers(state).count(), up.count())
 }
 
@@ -107,7 +107,7 @@ fn restart(inputs: &Inputs, state: &State, node: &Node) -> Option<Finding> {
 pub(super) fn peers_would_unlock(inputs: &Inputs, state: &State) -> bool {
     let node = state.node(&inputs.local.node_id);
     peer_unlock::policy(state).is_some()
-        && node.is_some_and(|it| peer_obstacle(inputs, state, it).is_none())
+        && node.is_some_and(|node| peer_obstacle(inputs, state, node).is_none())
 }
 
 /// Returns the reason why the other managers wouldn't unlock a manager, and the fix.
@@ -117,9 +117,10 @@ fn peer_obstacle(inputs: &Inputs, state: &State, node: &Node) -> Option<(String,
                    change the policy with waxseal unlock-key peers --enable";
         return Some((refusal, fix));
     }
-    let reports = managers(state).filter_map(|it| inputs.report(&it.id));
-    let mut problems = reports.flat_map(|it| &it.problems);
-    let has_broken_link = problems.any(|it| Code::from_name(&it.code) == Code::ManagerLinkDown);
+    let reports = managers(state).filter_map(|node| inputs.report(&node.id));
+    let mut problems = reports.flat_map(|report| &report.problems);
+    let has_broken_link =
+        problems.any(|problem| Code::from_name(&problem.code) == Code::ManagerLinkDown);
     let (total, up) = count(state);
     (has_broken_link || up <= total / 2 + 1).then(|| {
         let reason = "the other managers would have no quorum to unlock it";

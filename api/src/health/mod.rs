@@ -120,7 +120,7 @@ pub(crate) fn diagnose(inputs: &Inputs, state: Option<&State>) -> Findings {
         inputs.own_subject(),
     ));
     for findings in [&mut own, &mut all] {
-        findings.retain(|it| inputs.is_admin() || catalog::is_public(it.code));
+        findings.retain(|finding| inputs.is_admin() || catalog::is_public(finding.code));
         findings.sort_by_key(order);
     }
     let coverage = match (state, &inputs.reports) {
@@ -131,7 +131,7 @@ pub(crate) fn diagnose(inputs: &Inputs, state: Option<&State>) -> Findings {
     Findings {
         coverage,
         peers_would_unlock: coverage == Coverage::Cluster
-            && state.is_some_and(|it| managers::peers_would_unlock(inputs, it)),
+            && state.is_some_and(|state| managers::peers_would_unlock(inputs, state)),
         own,
         cluster: all,
     }
@@ -149,36 +149,38 @@ impl Findings {
         let mut own: Vec<Finding> = Vec::new();
         // A node warns about a CA certificate that the rules for the state may report too.
         for finding in self.own {
-            let is_same_ca = |it: &Finding| {
-                it.code == WarningCode::IdentityRootValidity
-                    && it.code == finding.code
-                    && it.severity <= finding.severity
+            let is_same_ca = |other: &Finding| {
+                other.code == WarningCode::IdentityRootValidity
+                    && other.code == finding.code
+                    && other.severity <= finding.severity
             };
-            let is_same = |it: &Finding| it.explanation == finding.explanation;
+            let is_same = |other: &Finding| other.explanation == finding.explanation;
             if !all.iter().any(is_same_ca) && !own.iter().any(is_same) {
                 own.push(finding);
             }
         }
         all.splice(..0, own);
-        all.sort_by_cached_key(|it| (order(it), it.code, it.subject.name.clone()));
+        all.sort_by_cached_key(|finding| {
+            (order(finding), finding.code, finding.subject.name.clone())
+        });
         all
     }
 
     /// Returns the problems in the rest of the cluster, with only a few of each kind.
     pub(crate) fn summary(&self) -> Vec<Finding> {
-        let is_problem = |it: &&Finding| {
-            it.severity != Severity::Notice || it.code == WarningCode::RootRotationWaiting
+        let is_problem = |finding: &&Finding| {
+            finding.severity != Severity::Notice || finding.code == WarningCode::RootRotationWaiting
         };
         let mut counts: BTreeMap<WarningCode, usize> = BTreeMap::new();
         let (mut shown, mut omitted) = (Vec::new(), Vec::new());
         // These have no counterpart among the node's own warnings.
-        let own = self.own.iter().filter(|it| {
+        let own = self.own.iter().filter(|finding| {
             [
                 WarningCode::CheckIncomplete,
                 WarningCode::NodeRejected,
                 WarningCode::ApiCertificateExpiring,
             ]
-            .contains(&it.code)
+            .contains(&finding.code)
         });
         for finding in own.chain(&self.cluster).filter(is_problem) {
             let count = counts.entry(finding.code).or_default();
@@ -190,9 +192,9 @@ impl Findings {
             };
             list.push(finding);
         }
-        let rest = omitted.first().map(|it| {
+        let rest = omitted.first().map(|other| {
             let count = waxseal_cluster::counted(omitted.len(), "more problem");
-            finding(it.code, format!("this summary omits {count}")).run(&["doctor"])
+            finding(other.code, format!("this summary omits {count}")).run(&["doctor"])
         });
         shown.into_iter().cloned().chain(rest).collect()
     }
@@ -221,7 +223,9 @@ impl Inputs<'_> {
     }
 
     fn has_leader(&self) -> bool {
-        self.group.as_ref().is_some_and(|it| it.leader.is_some())
+        self.group
+            .as_ref()
+            .is_some_and(|group| group.leader.is_some())
     }
 
     /// Returns a node's latest report, if it is known.
@@ -281,7 +285,7 @@ impl Refine for Finding {
         let words: Vec<_> = arguments.iter().map(shell_word).collect();
         Finding {
             fix: format!("run waxseal {}", words.join(" ")),
-            command: arguments.iter().map(|&it| it.to_owned()).collect(),
+            command: arguments.iter().map(|&arg| arg.to_owned()).collect(),
             ..self
         }
     }

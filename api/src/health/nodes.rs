@@ -31,8 +31,8 @@ pub(super) fn check(inputs: &Inputs, state: &State, findings: &mut Vec<Finding>)
         }
         let report = inputs.report(&node.id).filter(|_| inputs.is_admin());
         let has = |code: Code| {
-            let mut problems = report.iter().flat_map(|it| &it.problems);
-            problems.any(|it| Code::from_name(&it.code) == code)
+            let mut problems = report.iter().flat_map(|report| &report.problems);
+            problems.any(|problem| Code::from_name(&problem.code) == code)
         };
         if let Some(report) = report.filter(|_| node.id != inputs.local.node_id) {
             findings.extend(reported(node, report));
@@ -124,7 +124,7 @@ fn versions(state: &State) -> Option<Finding> {
         let labels = &node.description.as_ref()?.engine.as_ref()?.labels;
         let version = labels
             .get(LABEL_VERSION)
-            .map_or("an earlier version", |it| it);
+            .map_or("an earlier version", |version| version);
         Some(format!("{version} (feature level {level})"))
     };
     let nodes = || {
@@ -132,9 +132,9 @@ fn versions(state: &State) -> Option<Finding> {
             .nodes()
             .filter(|node| node.status().state() != NodeState::Down)
     };
-    let all: BTreeSet<_> = nodes().filter_map(|it| version(it)).collect();
-    let managers = state.nodes().filter(|it| it.manager_status.is_some());
-    let of_managers: BTreeSet<_> = managers.filter_map(|it| version(it)).collect();
+    let all: BTreeSet<_> = nodes().filter_map(|node| version(node)).collect();
+    let managers = state.nodes().filter(|node| node.manager_status.is_some());
+    let of_managers: BTreeSet<_> = managers.filter_map(|node| version(node)).collect();
     let (who, versions, severity) = match (of_managers.len(), all.len()) {
         (2.., _) => ("managers", of_managers, Severity::Warning),
         (_, 2..) => ("nodes", all, Severity::Notice),

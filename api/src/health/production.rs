@@ -20,7 +20,7 @@ const MIN_MANAGERS: usize = 3;
 const ON_WORKERS: &str = "node.role==worker";
 
 pub(super) fn check(inputs: &Inputs, state: &State, findings: &mut Vec<Finding>) {
-    let managers = state.nodes().filter(|it| it.manager_status.is_some());
+    let managers = state.nodes().filter(|node| node.manager_status.is_some());
     let managers = managers.count();
     if managers < MIN_MANAGERS {
         let text = format!("the cluster has {}", counted(managers, "manager"));
@@ -48,7 +48,7 @@ pub(super) fn check(inputs: &Inputs, state: &State, findings: &mut Vec<Finding>)
             application_task(inputs, state, node),
         ];
         let found = found.into_iter().flatten();
-        findings.extend(found.map(|it| it.about(node_subject(node))));
+        findings.extend(found.map(|finding| finding.about(node_subject(node))));
     }
     findings.extend(state.networks().filter_map(|it| unencrypted(it)));
     findings.extend(state.services().filter_map(|it| plaintext_passwords(it)));
@@ -75,7 +75,7 @@ fn allows_root(state: &State, node: &Node) -> bool {
 /// A stricter policy doesn't stop the tasks that are already running.
 fn forbidden_task(state: &State, node: &Node) -> Option<Finding> {
     let mut tasks = state.tasks_of_node(&node.id);
-    let task = tasks.find(|it| !is_final(it) && breaks_native_policy(state, it, node))?;
+    let task = tasks.find(|task| !is_final(task) && breaks_native_policy(state, task, node))?;
     let (task, node) = (task_name(task), name_or_id(node));
     let text = format!("native task {task} still runs on {node}, but it isn't allowed to restart");
     Some(finding(Code::RootNativeTasks, text).fix(

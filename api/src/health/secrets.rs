@@ -45,8 +45,9 @@ pub(super) fn check(inputs: &Inputs, state: &State, findings: &mut Vec<Finding>)
                 object.unread(inputs, state),
             ];
             let found = found.into_iter().flatten();
-            findings
-                .extend(found.map(|it| it.about(subject(id.kind.as_str(), id.id, object.name))));
+            findings.extend(
+                found.map(|finding| finding.about(subject(id.kind.as_str(), id.id, object.name))),
+            );
         }
     }
     newer_data(state, findings);
@@ -63,13 +64,15 @@ impl<'a> Versioned<'a> {
             Kind::Secret => scope.sees::<Secret>(state, state.secret(object.id)?),
             Kind::Config => scope.sees::<Config>(state, state.config(object.id)?),
         };
-        let tasks = state.tasks_with(object).map(|it| &**it);
+        let tasks = state.tasks_with(object).map(|task| &**task);
         Some(Versioned {
             kind: object.kind,
             id: object.id,
             name: &state.payload_annotations(object)?.name,
             history: state.history(object).filter(|_| is_visible)?,
-            tasks: tasks.filter(|it| scope.sees::<Task>(state, it)).collect(),
+            tasks: tasks
+                .filter(|task| scope.sees::<Task>(state, task))
+                .collect(),
         })
     }
 
@@ -90,11 +93,13 @@ impl<'a> Versioned<'a> {
         let history = self.history;
         let mut versions = history.versions.iter();
         let last = versions
-            .find(|it| it.number == history.requested())
-            .filter(|it| it.number != history.present && it.is_rejected())?;
-        let has_origin = state.secret(self.id).is_some_and(|it| it.origin.is_some());
+            .find(|version| version.number == history.requested())
+            .filter(|version| version.number != history.present && version.is_rejected())?;
+        let has_origin = state
+            .secret(self.id)
+            .is_some_and(|secret| secret.origin.is_some());
         let [decided, created] =
-            [history.chosen_at(), last.created_at].map(|it| it.as_ref().and_then(date_time));
+            [history.chosen_at(), last.created_at].map(|at| at.as_ref().and_then(date_time));
         (decided <= created).then(|| {
             let (kind, name) = (self.kind, self.name);
             let text =
@@ -125,14 +130,14 @@ impl<'a> Versioned<'a> {
         const MAX_NAMED: usize = 3;
         let is_overdue = |task: &&&Task| {
             let mut changes = task.contents().received.iter();
-            let change = changes.find(|it| it.object_id == self.id);
-            let changed_at = change.and_then(|it| date_time(it.at.as_ref()?));
+            let change = changes.find(|change| change.object_id == self.id);
+            let changed_at = change.and_then(|change| date_time(change.at.as_ref()?));
             changed_at.is_some_and(|at| inputs.now - at >= READ_TIMEOUT)
                 && held_version(task, self.id) == self.history.present
                 && state.versions().read_state(task, self.id) == ReadState::Unread
         };
         let tasks = self.tasks.iter().filter(is_overdue);
-        let names: BTreeSet<_> = tasks.map(|it| task_name(it)).collect();
+        let names: BTreeSet<_> = tasks.map(|task| task_name(task)).collect();
         let (kind, name, version) = (self.kind, self.name, self.history.present);
         (!names.is_empty()).then(|| {
             let names = abridged(&Vec::from_iter(names), MAX_NAMED);
@@ -148,7 +153,7 @@ impl<'a> Versioned<'a> {
         };
         let (mut blocked, mut pending, mut pinned) = (0, 0, 0);
         let outdated = self.tasks.iter();
-        for task in outdated.filter(|it| held_version(it, self.id) != self.history.present) {
+        for task in outdated.filter(|task| held_version(task, self.id) != self.history.present) {
             match delivery_state(state, task, PayloadId::new(self.kind, self.id)) {
                 Unable | Paused | UpdatePaused | NodePaused => blocked += 1,
                 InPlace if order_problem(task).is_some() => blocked += 1,
@@ -247,9 +252,9 @@ fn sources(inputs: &Inputs, state: &State, reports: &Reports, findings: &mut Vec
         };
         let failing = text.map(|text| finding(Code::SecretRefreshFailing, text));
         let mismatched =
-            mismatch(secret, report).map(|it| finding(Code::SecretFieldsMismatched, it));
+            mismatch(secret, report).map(|reason| finding(Code::SecretFieldsMismatched, reason));
         let found = failing.into_iter().chain(mismatched);
-        findings.extend(found.map(|it| it.about(secret_subject(secret))));
+        findings.extend(found.map(|finding| finding.about(secret_subject(secret))));
     }
     if !inputs.is_admin() {
         return;

@@ -32,8 +32,8 @@ const DEFAULT_DATA_PATH_PORT: u32 = 4789;
 
 pub(super) fn check(inputs: &Inputs, state: &State, findings: &mut Vec<Finding>) {
     let reserved = cluster_ports(state);
-    let services = state.services().filter(|it| !it.pending_delete);
-    for service in services.filter(|it| inputs.scope().sees::<Service>(state, it)) {
+    let services = state.services().filter(|service| !service.pending_delete);
+    for service in services.filter(|service| inputs.scope().sees::<Service>(state, service)) {
         let name = service_name(service);
         let missing = match shortfall(state, service, inputs.now) {
             Some(shortfall) => Some(missing_tasks(state, service, shortfall)),
@@ -46,7 +46,7 @@ pub(super) fn check(inputs: &Inputs, state: &State, findings: &mut Vec<Finding>)
             .chain(paused_update(state, service))
             .chain(missing_variables(state, service))
             .chain(port_conflict(service, &reserved));
-        findings.extend(found.map(|it| it.about(subject("service", &service.id, name))));
+        findings.extend(found.map(|finding| finding.about(subject("service", &service.id, name))));
     }
 }
 
@@ -58,7 +58,7 @@ fn missing_variables(state: &State, service: &Service) -> Option<Finding> {
     let lacks_them = |it: &Task| {
         it.variables.is_empty() && is_wanted(it) && !is_final(it) && is_current(service, it, None)
     };
-    (has_labels && tasks.any(|it| lacks_them(it))).then(|| {
+    (has_labels && tasks.any(|task| lacks_them(task))).then(|| {
         let name = service_name(service);
         let text = format!(
             "the tasks of service {name} were created while its waxseal.env labels were ignored"
@@ -231,7 +231,7 @@ fn paused_update(state: &State, service: &Service) -> Option<Finding> {
         };
         let found = finding(Code::ServiceUpdatePaused, text);
         let mut tasks = state.tasks_of_service(&service.id);
-        match tasks.find_map(|it| rejected_value(state, it)) {
+        match tasks.find_map(|task| rejected_value(state, task)) {
             Some((kind, name)) if status.versions_only => roll_back(found, kind, name),
             _ => found.fix(next).inspect(&["service", "ps", name]),
         }
@@ -240,24 +240,26 @@ fn paused_update(state: &State, service: &Service) -> Option<Finding> {
 
 /// Returns the ports on which the nodes communicate with each other.
 fn cluster_ports(state: &State) -> Vec<(Protocol, u32)> {
-    let managers = state.nodes().filter_map(|it| it.manager_status.as_ref());
-    let managers = managers.filter_map(|it| it.addr.rsplit_once(':')?.1.parse().ok());
+    let managers = state
+        .nodes()
+        .filter_map(|node| node.manager_status.as_ref());
+    let managers = managers.filter_map(|status| status.addr.rsplit_once(':')?.1.parse().ok());
     let data_path = state
         .cluster()
-        .map(|it| it.data_path_port)
-        .filter(|it| *it != 0);
+        .map(|cluster| cluster.data_path_port)
+        .filter(|port| *port != 0);
     let udp = [GOSSIP_PORT, data_path.unwrap_or(DEFAULT_DATA_PATH_PORT)];
     let tcp = managers
         .chain([GOSSIP_PORT, GATE_PORT])
-        .map(|it| (Protocol::Tcp, it));
-    tcp.chain(udp.map(|it| (Protocol::Udp, it))).collect()
+        .map(|port| (Protocol::Tcp, port));
+    tcp.chain(udp.map(|port| (Protocol::Udp, port))).collect()
 }
 
 /// The routing mesh redirects a published port on every node, even if a program is listening there.
 fn port_conflict(service: &Service, reserved: &[(Protocol, u32)]) -> Option<Finding> {
-    let port = service.endpoint().ports.iter().find(|it| {
-        it.publish_mode() == PublishMode::Ingress
-            && reserved.contains(&(it.protocol(), it.published_port))
+    let port = service.endpoint().ports.iter().find(|port| {
+        port.publish_mode() == PublishMode::Ingress
+            && reserved.contains(&(port.protocol(), port.published_port))
     })?;
     let (name, port) = (service_name(service), port.published_port);
     let text = format!(

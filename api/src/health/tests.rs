@@ -99,7 +99,7 @@ impl World {
     /// Returns the finding with this code that an administrator sees.
     fn find(&self, code: Code) -> Option<Finding> {
         let mut findings = self.findings(Grant::ADMIN).into_iter();
-        findings.find(|it| it.code == code)
+        findings.find(|finding| finding.code == code)
     }
 }
 
@@ -136,7 +136,7 @@ async fn a_worker_that_is_down_since_a_recovery_may_need_to_rejoin() {
     for is_recovered in [false, true] {
         world.cluster.edit(|snapshot| {
             let mut nodes = snapshot.nodes.iter_mut();
-            let node = nodes.find(|it| it.id == world.worker).unwrap();
+            let node = nodes.find(|node| node.id == world.worker).unwrap();
             let status = node.status.as_mut().unwrap();
             status.set_state(waxseal_cluster::objects::NodeState::Down);
             node.unsaved_values = is_recovered.then(Default::default);
@@ -160,10 +160,12 @@ async fn each_manager_with_a_full_disk_has_its_own_finding() {
             others_can_write: true,
         })
     });
-    world.cluster.set_local(|it| it.warnings = warnings.into());
+    world
+        .cluster
+        .set_local(|node| node.warnings = warnings.into());
     let mut findings = world.findings(Grant::ADMIN);
-    findings.retain(|it| it.code == Code::RaftDiskFull);
-    let names = Vec::from_iter(findings.iter().map(|it| it.subject.name.as_str()));
+    findings.retain(|finding| finding.code == Code::RaftDiskFull);
+    let names = Vec::from_iter(findings.iter().map(|finding| finding.subject.name.as_str()));
     assert_eq!(names, ["leader", "new", "worker"]);
     assert_eq!(findings[2].subject.id, world.worker);
 }
@@ -174,7 +176,7 @@ async fn another_full_disk_does_not_hide_a_full_raft_log() {
     world.warn(&[Code::LowDiskSpace]);
     let expected = world.findings(Grant::ADMIN).len();
     let full = Code::RaftDiskFull.warning("the Raft log is full");
-    world.cluster.set_local(|it| it.warnings.push(full));
+    world.cluster.set_local(|node| node.warnings.push(full));
     assert_eq!(world.findings(Grant::ADMIN).len(), expected + 1);
 }
 
@@ -198,7 +200,7 @@ async fn overdue_network_keys_wait_until_the_last_engine_confirms_them() {
         world.cluster.edit(|snapshot| {
             let keys = &mut snapshot.cluster.as_mut().unwrap().network_keys;
             keys.as_mut().unwrap().rotated_at = Some(at);
-            for node in snapshot.nodes.iter_mut().filter(|it| it.id != engine) {
+            for node in snapshot.nodes.iter_mut().filter(|node| node.id != engine) {
                 node.network_keys_seen = u64::MAX;
             }
         });
@@ -210,7 +212,7 @@ async fn overdue_network_keys_wait_until_the_last_engine_confirms_them() {
     assert_eq!(found.severity, Severity::Warning);
     assert_eq!(found.fix, "check the daemon and Docker Engine on engine");
     world.cluster.edit(|snapshot| {
-        let node = snapshot.nodes.iter_mut().find(|it| it.id == engine);
+        let node = snapshot.nodes.iter_mut().find(|node| node.id == engine);
         node.unwrap().network_keys_seen = u64::MAX;
     });
     assert!(world.find(Code::NetworkKeysWaiting).is_none());
@@ -230,7 +232,8 @@ async fn a_worker_cannot_report_a_problem_of_the_cluster() {
     ] {
         world.reported = vec![code.name()];
         let findings = world.findings(Grant::ADMIN);
-        let is_reported = |it: &Finding| it.code == code || it.explanation.contains(TEXT);
+        let is_reported =
+            |finding: &Finding| finding.code == code || finding.explanation.contains(TEXT);
         assert!(!findings.iter().any(is_reported), "{findings:?}");
         assert_eq!(findings.len(), before, "{findings:?}");
     }
@@ -391,7 +394,7 @@ async fn a_changed_value_that_stays_unread_is_a_notice() {
             }];
             order.received = vec![ReceivedChange {
                 object_id: id.into(),
-                at: minutes.map(|it| timestamp(now - Duration::minutes(it))),
+                at: minutes.map(|minutes| timestamp(now - Duration::minutes(minutes))),
                 ..ReceivedChange::default()
             }];
             let status = task.status.get_or_insert_default();

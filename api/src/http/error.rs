@@ -147,7 +147,8 @@ impl ApiError {
             let value = HeaderValue::from_static(reason.as_str());
             response.headers_mut().insert(ErrorReason::HEADER, value);
         }
-        if let Some(value) = (self.header_hint).and_then(|it| HeaderValue::try_from(it).ok()) {
+        if let Some(value) = (self.header_hint).and_then(|value| HeaderValue::try_from(value).ok())
+        {
             response
                 .headers_mut()
                 .insert(UnknownValue::HINT_HEADER, value);

@@ -66,10 +66,10 @@ fn description(description: &objects::NodeDescription) -> docker::NodeDescriptio
         name: text(&plugin.name),
     };
     let bytes = |bytes: &[u8]| (!bytes.is_empty()).then(|| Base64(bytes.to_vec().into()));
-    let tls_info = description.tls_info.as_ref().map(|it| docker::TlsInfo {
-        trust_root: String::from_utf8_lossy(&it.trust_root).into_owned(),
-        cert_issuer_subject: bytes(&it.cert_issuer_subject),
-        cert_issuer_public_key: bytes(&it.cert_issuer_public_key),
+    let tls_info = description.tls_info.as_ref().map(|tls| docker::TlsInfo {
+        trust_root: String::from_utf8_lossy(&tls.trust_root).into_owned(),
+        cert_issuer_subject: bytes(&tls.cert_issuer_subject),
+        cert_issuer_public_key: bytes(&tls.cert_issuer_public_key),
     });
     docker::NodeDescription {
         hostname: node_name(&description.hostname).into_owned(),

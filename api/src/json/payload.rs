@@ -67,7 +67,7 @@ impl<'a> PayloadView<'a> {
                 name: self.name(),
                 labels,
                 data: self.data.map(AsBase64),
-                driver: self.origin.map(|it| driver_json(&it.to_driver())),
+                driver: self.origin.map(|origin| driver_json(&origin.to_driver())),
                 templating: self.templating.map(driver_json),
             },
         }
@@ -144,7 +144,7 @@ impl From<PayloadSpec> for objects::SecretSpec {
             annotations: Some(annotations(spec.name, spec.labels)),
             data: spec.data.into_vec(),
             templating: template_driver(spec.templating),
-            driver: spec.driver.map(|it| Box::new(driver_object(it))),
+            driver: spec.driver.map(|driver| Box::new(driver_object(driver))),
         }
     }
 }
@@ -162,6 +162,6 @@ impl From<PayloadSpec> for objects::ConfigSpec {
 fn template_driver(driver: Option<Driver>) -> Option<Box<objects::Driver>> {
     // Clients send an empty driver name to mean no templating, but engines fail tasks that have it.
     driver
-        .filter(|it| !it.name.is_empty())
-        .map(|it| Box::new(driver_object(it)))
+        .filter(|driver| !driver.name.is_empty())
+        .map(|driver| Box::new(driver_object(driver)))
 }

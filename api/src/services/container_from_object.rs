@@ -40,7 +40,7 @@ pub(super) fn container_spec(spec: &ContainerSpec) -> docker::ContainerSpec {
         healthcheck: spec.healthcheck.as_ref().map(healthcheck),
         hosts: spec.hosts.clone(),
         dns_config: spec.dns_config.as_ref().map(|dns| docker::DnsConfig {
-            nameservers: dns.nameservers.iter().map(|it| address(it)).collect(),
+            nameservers: dns.nameservers.iter().map(|addr| address(addr)).collect(),
             search: dns.search.clone(),
             options: dns.options.clone(),
         }),

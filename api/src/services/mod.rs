@@ -312,9 +312,9 @@ impl Auth {
                 return Err(ApiError::internal("service does not have a previous spec"));
             }
         };
-        let stored = |it: &ServiceSpec| state.registry_auth(it.task.as_ref()?);
+        let stored = |spec: &ServiceSpec| state.registry_auth(spec.task.as_ref()?);
         // Going back to the previous image's registry brings back its credentials.
-        let is_same = |it: &&ServiceSpec| registry_of(it) == registry_of(spec);
+        let is_same = |service_spec: &&ServiceSpec| registry_of(service_spec) == registry_of(spec);
         let same = (source.into_iter().chain(&service.previous_spec)).find(is_same);
         let auth = same.and_then(stored);
         let dropped = source.and_then(stored).filter(|_| auth.is_none());
@@ -343,8 +343,8 @@ async fn update(
     let mut unpinned = None;
     let change = match params.text("rollback") {
         "" | "none" => {
-            let client = headers.get(USER_AGENT).map(|it| it.as_bytes());
-            let is_cli = client.is_some_and(|it| it.starts_with(b"Docker-Client/"));
+            let client = headers.get(USER_AGENT).map(|value| value.as_bytes());
+            let is_cli = client.is_some_and(|agent| agent.starts_with(b"Docker-Client/"));
             let top_level = round_trip::TopLevel {
                 networks: into_object::attachments(spec.networks.clone()),
                 // A spec that sets `Runtime` was probably copied from a response, because new specs
@@ -417,7 +417,8 @@ fn plan_update(
         }
         Change::Replace(mut spec, top_level, auth) => {
             let stored = service.spec.as_ref();
-            let ambiguity = stored.and_then(|it| round_trip::reconcile(&mut spec, top_level, it));
+            let ambiguity = stored
+                .and_then(|service_spec| round_trip::reconcile(&mut spec, top_level, service_spec));
             networks::resolve(state, scope, &mut spec)?;
             validate_service_spec(&spec)?;
             check_version_labels(&spec)?;

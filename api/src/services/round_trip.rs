@@ -44,16 +44,16 @@ fn keep_name_servers(task: &mut TaskSpec, stored_task: &TaskSpec) {
     let dns = task
         .container
         .as_mut()
-        .and_then(|it| it.dns_config.as_mut());
+        .and_then(|container| container.dns_config.as_mut());
     let stored_dns = stored_task.container().dns_config.as_ref();
     let (Some(dns), Some(stored)) = (dns, stored_dns) else {
         return;
     };
-    let returned = stored.nameservers.iter().map(|it| address(it));
+    let returned = stored.nameservers.iter().map(|addr| address(addr));
     if returned.eq(dns.nameservers.iter().cloned()) {
         dns.nameservers.clone_from(&stored.nameservers);
     } else {
         // The CLI can't remove an empty string, and an engine can't start a task with one.
-        dns.nameservers.retain(|it| !it.is_empty());
+        dns.nameservers.retain(|addr| !addr.is_empty());
     }
 }

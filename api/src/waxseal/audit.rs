@@ -130,8 +130,8 @@ async fn search(State(api): State<ApiState>, params: Params) -> Result<Response,
         let ids = api.read(|state| {
             let named = state
                 .nodes()
-                .filter(|it| [node_name(it), hostname(it)].contains(&name));
-            named.map(|it| it.id.clone()).collect::<Vec<_>>()
+                .filter(|node| [node_name(node), hostname(node)].contains(&name));
+            named.map(|node| node.id.clone()).collect::<Vec<_>>()
         });
         let (ids, removed) = (ids.await?, params.text("node_ids").split(','));
         let ids = ids.iter().map(String::as_str).chain(removed);
@@ -284,7 +284,7 @@ async fn send_export(
             let mut latest = None;
             let mut look = |state: &ClusterState| latest = state.signing_audit_log().cloned();
             api.store.with_applied_state(0, &mut look);
-            let is_same = |it: &Log| it.origin() == origin && it.tree().size() >= size;
+            let is_same = |log: &Log| log.origin() == origin && log.tree().size() >= size;
             log = latest.filter(is_same).ok_or_else(|| {
                 ApiError::unavailable(
                     "this manager has stopped or restarted, or the log has a new key",
@@ -332,10 +332,11 @@ mod tests {
             include_str!("../../../cluster/src/audit/log.rs"),
             include_str!("../../../cluster/src/audit/sources.rs"),
         ];
-        let is_word = |it: &str| !it.is_empty() && it.bytes().all(|b| matches!(b, b'_'..=b'z'));
+        let is_word =
+            |text: &str| !text.is_empty() && text.bytes().all(|b| matches!(b, b'_'..=b'z'));
         for source in sources {
             let texts = source.split('"');
-            let actions = texts.filter(|it| it.contains('.') && it.split('.').all(is_word));
+            let actions = texts.filter(|text| text.contains('.') && text.split('.').all(is_word));
             let actions: Vec<_> = actions.collect();
             assert!(!actions.is_empty());
             for action in actions {

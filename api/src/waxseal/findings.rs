@@ -44,7 +44,7 @@ async fn list(
     }
     let ahead = params.get("ahead_secs").unwrap_or("0").parse().ok();
     let ahead = ahead.map(Duration::seconds);
-    let ahead = ahead.filter(|it| (Duration::ZERO..=MAX_AHEAD).contains(it));
+    let ahead = ahead.filter(|duration| (Duration::ZERO..=MAX_AHEAD).contains(duration));
     let ahead = ahead.ok_or_else(|| {
         ApiError::bad_request("cannot look that far ahead")
             .hint("specify between 0 seconds and 100 years")

@@ -96,7 +96,9 @@ fn cause(node: &dyn NodeControl, local: LocalNode) -> Option<Cause> {
         )),
         LocalNodeState::Active if local.control_available => {
             let group = node.managers()?;
-            if (group.members.iter()).any(|it| it.node_id == local.node_id && !it.writable) {
+            if (group.members.iter())
+                .any(|member| member.node_id == local.node_id && !member.writable)
+            {
                 return Some(Cause::unavailable(
                     "log-unwritable",
                     "this manager can't write its Raft log; run waxseal doctor to see the fix",

@@ -91,8 +91,8 @@ fn describe(state: &ClusterState, compromised: bool) -> ClusterKeys {
         })
     };
     let nodes = |is_listed: fn(&Node) -> bool| {
-        let nodes = state.nodes().filter(|it| is_listed(it));
-        nodes.map(|it| name_or_id(it).to_owned()).collect()
+        let nodes = state.nodes().filter(|node| is_listed(node));
+        nodes.map(|node| name_or_id(node).to_owned()).collect()
     };
     let plan = keys::plan_rotation(state, compromised);
     let blocker = keys::check_rotation(state, plan.compromised).err();
@@ -100,11 +100,11 @@ fn describe(state: &ClusterState, compromised: bool) -> ClusterKeys {
         keys: CREDENTIALS.iter().filter_map(key).collect(),
         continues: plan.continues,
         compromised: plan.compromised,
-        blocker: blocker.map(|it| it.to_string()),
+        blocker: blocker.map(|refusal| refusal.to_string()),
         exposure: describe_exposure(state),
-        outdated_backup: keys::outdated_backup(state).map(|it| it.to_string()),
-        former_managers: nodes(|it| it.ever_manager && it.role() == NodeRole::Worker),
+        outdated_backup: keys::outdated_backup(state).map(|backup| backup.to_string()),
+        former_managers: nodes(|node| node.ever_manager && node.role() == NodeRole::Worker),
         offline_nodes: nodes(|node| node.status().state() != NodeState::Ready),
-        users: state.users().map(|it| it.name.clone()).collect(),
+        users: state.users().map(|user| user.name.clone()).collect(),
     }
 }

@@ -88,7 +88,9 @@ async fn list(State(api): State<ApiState>) -> Result<Response, Problem> {
                     }
                     Some(_) => Reachability::Reachable,
                     None if is_leader || is_self => Reachability::Reachable,
-                    None => status.map_or(Reachability::Unknown, |it| it.reachability().to_json()),
+                    None => status.map_or(Reachability::Unknown, |status| {
+                        status.reachability().to_json()
+                    }),
                 },
                 addr: member.addr,
                 node_id: member.node_id,

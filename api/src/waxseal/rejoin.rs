@@ -96,7 +96,7 @@ async fn start_rejoin(
     Json(body): Json<RejoinRequest>,
 ) -> Result<Response, Problem> {
     // The new managers can run anything as root on this host.
-    let credential = actor.client.and_then(|it| it.credential);
+    let credential = actor.client.and_then(|client| client.credential);
     if !matches!(credential, None | Some(Credential::Socket(_))) {
         let text = "rejoining requires the local socket";
         return Err(ApiError::denied(text)
@@ -143,8 +143,10 @@ async fn list(State(api): State<ApiState>) -> Result<Response, Problem> {
                     .collect(),
                 reconnecting: state
                     .nodes()
-                    .filter(|it| it.unsaved_values.is_some() && blockers(state, it, now).is_empty())
-                    .map(|it| it.id.clone())
+                    .filter(|node| {
+                        node.unsaved_values.is_some() && blockers(state, node, now).is_empty()
+                    })
+                    .map(|node| node.id.clone())
                     .collect(),
             }
         })
@@ -180,26 +182,26 @@ fn rejoining_node(
         .as_ref()
         .filter(|_| blockers.contains(&Blocker::UnsavedValues));
     let shown = waiting.is_some() || possible_clone.is_some() || restored || held.is_some();
-    let values = held.iter().flat_map(|it| &it.values);
-    let unsaved = values.map(|it| UnsavedValue {
-        name: it.name.clone(),
-        object_id: it.object_id.clone(),
-        is_from_source: it.is_from_source,
-        is_config: it.is_config,
-        exists: state.payload_id(it.kind(), &it.name).is_some(),
-        is_generated: !it.is_supplied,
-        is_template: it.is_template,
+    let values = held.iter().flat_map(|held| &held.values);
+    let unsaved = values.map(|value| UnsavedValue {
+        name: value.name.clone(),
+        object_id: value.object_id.clone(),
+        is_from_source: value.is_from_source,
+        is_config: value.is_config,
+        exists: state.payload_id(value.kind(), &value.name).is_some(),
+        is_generated: !value.is_supplied,
+        is_template: value.is_template,
         has_retained_values: (state.retained_values())
-            .any(|kept| kept.name.eq_ignore_ascii_case(&it.name)),
-        is_verifiable: !it.digest.is_empty(),
-        is_gone: it.is_gone,
-        is_saved: state.unsaved().has_saved(&node.id, it),
-        earlier_version: state.unsaved().earlier_version_with(it),
-        stack: it.stack.clone(),
-        task: it.task_name.clone(),
-        path: it.path.clone(),
-        pid: it.pid,
-        version: it.version,
+            .any(|kept| kept.name.eq_ignore_ascii_case(&value.name)),
+        is_verifiable: !value.digest.is_empty(),
+        is_gone: value.is_gone,
+        is_saved: state.unsaved().has_saved(&node.id, value),
+        earlier_version: state.unsaved().earlier_version_with(value),
+        stack: value.stack.clone(),
+        task: value.task_name.clone(),
+        path: value.path.clone(),
+        pid: value.pid,
+        version: value.version,
     });
     shown.then(|| ReturningNode {
         node_id: node.id.clone(),
@@ -211,7 +213,7 @@ fn rejoining_node(
             && !node.reports_values()
             && !rejoin::has_unverified_key(node, now),
         unsaved_values: unsaved.collect(),
-        has_unlisted_values: held.is_some_and(|it| it.is_partial),
+        has_unlisted_values: held.is_some_and(|held| held.is_partial),
     })
 }
 
@@ -226,7 +228,7 @@ fn shown_hostname(node: &Node) -> &str {
 /// Finds a node, falling back to the hostname that it claims. Only the node's key shows whether it
 /// is the right node.
 fn find_waiting(state: &waxseal_cluster::State, name: &str) -> Lookup<Node> {
-    let claimant = state.nodes().find(|it| shown_hostname(it) == name);
+    let claimant = state.nodes().find(|node| shown_hostname(node) == name);
     match (state.find_node(name), claimant) {
         (Lookup::NotFound, Some(node)) => Lookup::Found(node.clone()),
         (found, _) => found,
@@ -352,8 +354,8 @@ async fn approve_restored(
     let waiting = move |state: &waxseal_cluster::State| {
         let nodes = state
             .nodes()
-            .filter(|it| !rejoin::has_unverified_key(it, &now))
-            .filter(|it| awaits_approval(it) || state.unsaved().has_saved_all(it));
+            .filter(|node| !rejoin::has_unverified_key(node, &now))
+            .filter(|node| awaits_approval(node) || state.unsaved().has_saved_all(node));
         nodes.map(|node| node.id.clone()).collect::<Vec<_>>()
     };
     let node_ids = api.read(waiting).await?;

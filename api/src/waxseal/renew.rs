@@ -66,7 +66,7 @@ fn newest(
 ) -> NodeCertificate {
     let certificate = node.certificate();
     let not_after = certificate.not_after.map(|own| {
-        let earlier = ca_end.map(timestamp).filter(|it| it.seconds < own.seconds);
+        let earlier = ca_end.map(timestamp).filter(|at| at.seconds < own.seconds);
         earlier.unwrap_or(own)
     });
     NodeCertificate {

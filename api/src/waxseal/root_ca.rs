@@ -136,7 +136,9 @@ pub(crate) fn rotation_wait_reason(
 /// Returns true if a node can't renew until an operator lets it rejoin. Such a node may have the
 /// only copy of a secret, so the advice must not be to remove or quarantine it.
 pub(crate) fn has_blocked_nodes(state: &waxseal_cluster::State, now: OffsetDateTime) -> bool {
-    state.nodes().any(|it| !blockers(state, it, now).is_empty())
+    state
+        .nodes()
+        .any(|node| !blockers(state, node, now).is_empty())
 }
 
 fn summary(
@@ -170,7 +172,7 @@ fn summary(
         signer_trouble: trouble,
         root_digest: digest(&root.ca_cert),
         target_digest: rotation.map(|rotation| digest(&rotation.ca_cert)),
-        root_expires_at: roots.iter().map(|it| it.not_after).min().map(time_text),
+        root_expires_at: roots.iter().map(|ca| ca.not_after).min().map(time_text),
         expires_at: state.node_ca_expiration().map(time_text),
         certificates: state
             .cas()
@@ -189,7 +191,7 @@ fn summary(
         compromised: rotation.is_some_and(|rotation| rotation.compromised),
         nodes_total: nodes.len(),
         nodes_done: done,
-        waits_for: (plan.wait).map(|it| wait_text(it, rotation, has_blocked_nodes(state, now))),
+        waits_for: (plan.wait).map(|wait| wait_text(wait, rotation, has_blocked_nodes(state, now))),
         wait_cause: plan.wait.map(wait_cause),
         estimated_end: started_at
             .filter(|_| matches!(plan.wait, Some(Wait::Members { .. })))

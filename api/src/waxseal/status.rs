@@ -103,8 +103,8 @@ async fn status(State(api): State<ApiState>) -> Result<Response, Problem> {
     // The steps for a rejected node are already in the list.
     let others = concerns
         .iter()
-        .filter(|it| it.code != WarningCode::NodeRejected);
-    next.extend(others.map(|it| it.message.clone()));
+        .filter(|warning| warning.code != WarningCode::NodeRejected);
+    next.extend(others.map(|warning| warning.message.clone()));
     let some = |text: String| (!text.is_empty()).then_some(text);
     let role = role(&local);
     let managers = local.remote_managers.into_iter();
@@ -150,21 +150,24 @@ async fn status(State(api): State<ApiState>) -> Result<Response, Problem> {
 
 fn add_hostnames(managers: &mut [ManagerAddress], state: &ClusterState) {
     for manager in &mut *managers {
-        let name = state.node(&manager.node_id).map_or("", |it| node_name(it));
+        let name = state
+            .node(&manager.node_id)
+            .map_or("", |node| node_name(node));
         name.clone_into(&mut manager.hostname);
     }
     managers.sort_by(|one, other| one.hostname.cmp(&other.hostname));
 }
 
 fn add_settings(status: &mut GroupStatus, state: &ClusterState) {
-    let reachable = state.nodes().filter(|it| unlock_key::is_reachable(it));
+    let reachable = state.nodes().filter(|node| unlock_key::is_reachable(node));
     status.managers_up = Some(reachable.count());
     status.last_backup_at = state.last_backup_at().map(|at| timestamp_text(Some(&at)));
     if let Some(cluster) = state.cluster() {
         status.autolock = Some(cluster.spec().encryption_config().auto_lock_managers);
         status.feature_level = Some(cluster.feature_level);
         let restoration = cluster.restoration.as_ref();
-        status.backup_at = restoration.map(|it| timestamp_text(it.backup_at.as_ref()));
+        status.backup_at =
+            restoration.map(|restoration| timestamp_text(restoration.backup_at.as_ref()));
     }
 }
 

@@ -46,7 +46,7 @@ impl ReturningNode {
 
     /// Returns true if the node can rejoin without losing any values that it reported.
     pub fn is_saved(&self) -> bool {
-        !self.has_unlisted_values && self.unsaved_values.iter().all(|it| it.is_saved)
+        !self.has_unlisted_values && self.unsaved_values.iter().all(|value| value.is_saved)
     }
 }
 

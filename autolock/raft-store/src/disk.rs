@@ -116,7 +116,7 @@ pub trait Disk: Debug + Send + Sync + 'static {
     /// # Errors
     /// Returns any I/O error from the operating system.
     fn free_bytes(&self, dir: &Path) -> io::Result<Option<u64>> {
-        Ok((self.statistics(dir)?).map(|it| it.f_bavail.saturating_mul(it.f_frsize)))
+        Ok((self.statistics(dir)?).map(|stat| stat.f_bavail.saturating_mul(stat.f_frsize)))
     }
     /// Returns the size and usage of a directory's file system, or `None` if unknown.
     ///
@@ -316,7 +316,9 @@ impl DiskFile for File {
 /// connections.
 fn wait_for_disk(sync: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
     use tokio::runtime::{Handle, RuntimeFlavor};
-    if Handle::try_current().is_ok_and(|it| it.runtime_flavor() == RuntimeFlavor::MultiThread) {
+    if Handle::try_current()
+        .is_ok_and(|handle| handle.runtime_flavor() == RuntimeFlavor::MultiThread)
+    {
         tokio::task::block_in_place(sync)
     } else {
         sync()

@@ -53,7 +53,7 @@ pub enum StoreError {
     #[error(
         "{}; restore the key file and the log from the same backup{}",
         self.problem(),
-        if file.extension().is_some_and(|it| it == "seg") {
+        if file.extension().is_some_and(|name| name == "seg") {
             "; alternatively, if the daemon stopped during a key rotation, start it once with \
              `waxseal daemon --recover-log`"
         } else {

@@ -263,7 +263,7 @@ mod tests {
         assert_eq!(error(&others), KeyFileError::NoRecipient);
         let file = format!("{others}Public key: {PUBLIC}\r\n\u{feff}{PUBLIC} # Ann");
         let mut warnings = Vec::new();
-        let found = read_recipients(file.as_bytes(), |it| warnings.push(it)).unwrap();
+        let found = read_recipients(file.as_bytes(), |warning| warnings.push(warning)).unwrap();
         assert_eq!(found, [Recipient::parse(PUBLIC).unwrap()]);
         assert_eq!(warnings, [1, 2].map(KeyFileWarning::UnsupportedRecipient));
     }
@@ -275,7 +275,7 @@ mod tests {
         assert_eq!(error, KeyFileError::NoIdentity);
         let file = format!("{others}{}\n{SECRET}\n", &SECRET[..70]);
         let mut warnings = Vec::new();
-        let found = read_identities(file.as_bytes(), |it| warnings.push(it)).unwrap();
+        let found = read_identities(file.as_bytes(), |warning| warnings.push(warning)).unwrap();
         assert_eq!(found.len(), 1);
         assert_eq!(warnings, [KeyFileWarning::DamagedIdentity(4)]);
     }
@@ -301,7 +301,7 @@ mod tests {
             assert_eq!(tried(file.as_bytes())[0], passphrase);
         }
         let mut warnings = Vec::new();
-        let found = read_new_passphrase(b"secret\nuser: ann", |it| warnings.push(it));
+        let found = read_new_passphrase(b"secret\nuser: ann", |warning| warnings.push(warning));
         assert_eq!(*found.unwrap(), "secret");
         assert_eq!(warnings, [KeyFileWarning::SeveralLines(1)]);
     }

@@ -182,7 +182,9 @@ mod tests {
     fn entries(bytes: &[u8], kind: EntryKind) -> Vec<(usize, String)> {
         let text = SavedText::decode(bytes).unwrap();
         let entries = text.entries(kind);
-        entries.map(|it| (it.line, it.text.to_owned())).collect()
+        entries
+            .map(|entry| (entry.line, entry.text.to_owned()))
+            .collect()
     }
 
     #[test]

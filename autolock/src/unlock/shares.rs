@@ -189,7 +189,7 @@ impl Share {
         let characters = || {
             text[SHARE_PREFIX.len()..]
                 .chars()
-                .filter(|it| !is_filling(it))
+                .filter(|c| !is_filling(c))
         };
         let found = characters().count();
         if found != ENCODED_LEN {
@@ -451,7 +451,7 @@ fn decode(character: char) -> Option<u8> {
     };
     let place = ALPHABET
         .iter()
-        .position(|it| char::from(*it) == character)?;
+        .position(|byte| char::from(*byte) == character)?;
     u8::try_from(place).ok()
 }
 

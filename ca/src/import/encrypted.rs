@@ -49,7 +49,8 @@ pub(super) fn is_encrypted(block: &Block) -> bool {
 /// Decrypts an `EncryptedPrivateKeyInfo` (RFC 5958 §3) in place.
 fn decrypt_pkcs8<'a>(passphrase: &[u8], info: &'a mut [u8]) -> Result<&'a [u8], ImportError> {
     let unsupported = || ImportError::UnsupportedEncryption;
-    let Some([scheme, data]) = der::sequence(info).and_then(|it| <[_; 2]>::try_from(it).ok())
+    let Some([scheme, data]) =
+        der::sequence(info).and_then(|fields| <[_; 2]>::try_from(fields).ok())
     else {
         return Err(unsupported());
     };
@@ -58,11 +59,11 @@ fn decrypt_pkcs8<'a>(passphrase: &[u8], info: &'a mut [u8]) -> Result<&'a [u8], 
     let kdf = &scheme.pbes2().ok_or_else(unsupported)?.kdf;
     let is_affordable = kdf
         .pbkdf2()
-        .is_some_and(|it| it.iteration_count <= MAX_ITERATIONS)
-        || kdf.scrypt().is_some_and(|it| {
-            let lanes = u64::from(it.block_size) * u64::from(it.parallelization);
-            it.cost_parameter.is_power_of_two()
-                && (2..=MAX_SCRYPT_COST).contains(&it.cost_parameter.saturating_mul(lanes))
+        .is_some_and(|params| params.iteration_count <= MAX_ITERATIONS)
+        || kdf.scrypt().is_some_and(|params| {
+            let lanes = u64::from(params.block_size) * u64::from(params.parallelization);
+            params.cost_parameter.is_power_of_two()
+                && (2..=MAX_SCRYPT_COST).contains(&params.cost_parameter.saturating_mul(lanes))
         });
     if !is_affordable {
         return Err(unsupported());

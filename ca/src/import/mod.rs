@@ -190,7 +190,7 @@ fn certificates_in(block: &Block) -> Vec<&[u8]> {
         (Some(certificates), _) => certificates,
         (_, "CERTIFICATE" | "X509 CERTIFICATE") => vec![&block.der],
         // OpenSSL appends its trust settings to the certificate.
-        (_, "TRUSTED CERTIFICATE") => vec![der::first(&block.der).map_or(&[], |it| it.0.raw)],
+        (_, "TRUSTED CERTIFICATE") => vec![der::first(&block.der).map_or(&[], |field| field.0.raw)],
         _ => Vec::new(),
     }
 }
@@ -230,7 +230,7 @@ fn ca_certificates(file: &[u8]) -> Result<Vec<CertificateDer<'static>>, ImportEr
 fn newest_first(given: &[CertificateDer<'static>]) -> Vec<CertificateDer<'static>> {
     let end = |der: &[u8]| Some(X509Certificate::from_der(der).ok()?.1.validity().not_after);
     let mut sorted = given.to_vec();
-    sorted.sort_by_key(|der| std::cmp::Reverse(end(der).map(|it| it.timestamp())));
+    sorted.sort_by_key(|der| std::cmp::Reverse(end(der).map(|at| at.timestamp())));
     sorted
 }
 
@@ -300,7 +300,7 @@ pub fn signing_pair(cert_file: &[u8], key_file: &[u8]) -> Result<SigningPair, Si
     let starts = (0..sorted.len()).filter(|at| key_of(&sorted[*at]) == key_of(&first[0]));
     let complete = starts
         .map(|at| chain_from(at, &sorted))
-        .find(|it| reaches_root(it));
+        .find(|chain| reaches_root(chain));
     let chain = complete.unwrap_or(first);
     Ok(SigningPair {
         cert_pem: ca_chain_pem(&chain, &given),

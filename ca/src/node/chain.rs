@@ -363,7 +363,7 @@ pub(crate) fn verify_path(
 /// Reads the certificates that follow the leaf, up to the first that can't be parsed.
 fn read_intermediates(chain: &[CertificateDer<'_>]) -> Vec<CaValidity> {
     let parsed = chain.iter().skip(1).map_while(|der| parse(der).ok());
-    parsed.map(|it| read_ca(&it)).collect()
+    parsed.map(|cert| read_ca(&cert)).collect()
 }
 
 /// A cross-signed root looks like any other intermediate unless both roots have the same name.

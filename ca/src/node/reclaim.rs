@@ -449,7 +449,8 @@ pub fn decide_reclaim_with_token(
     view: &ReclaimView<'_>,
     now: OffsetDateTime,
 ) -> Option<ReclaimDecision> {
-    decide_with_token(request, view, now).unwrap_or_else(|it| Some(ReclaimDecision::Refuse(it)))
+    decide_with_token(request, view, now)
+        .unwrap_or_else(|refusal| Some(ReclaimDecision::Refuse(refusal)))
 }
 
 fn decide_with_token(
@@ -464,18 +465,18 @@ fn decide_with_token(
     if nodes.is_node_revoked(&node_id) {
         return Err(ReclaimRefusal::Revoked { node_id });
     }
-    if identity.role == Role::Manager || record.iter().any(|it| it.role == Role::Manager) {
+    if identity.role == Role::Manager || record.iter().any(|record| record.role == Role::Manager) {
         return Err(ReclaimRefusal::Manager { node_id });
     }
     // 2. A recorded certificate from a trusted issuer needs nothing else.
-    let is_current = (record.iter()).any(|it| is_current(it, &node_id, &presented, view));
+    let is_current = (record.iter()).any(|record| is_current(record, &node_id, &presented, view));
     if is_current && find_issuer(request.certificate, view.issuers).is_ok() {
         return Ok(None);
     }
     // 3. Never replace the certificate of a node that is online. An approved key may have opened
     //    that session itself.
-    let newest = record.as_ref().and_then(|it| it.newest);
-    let is_approved = record.is_some_and(|it| it.approved == Some(presented.public_key));
+    let newest = record.as_ref().and_then(|record| record.newest);
+    let is_approved = record.is_some_and(|record| record.approved == Some(presented.public_key));
     match (nodes.is_online(&node_id), is_approved) {
         (true, false) => return Err(ReclaimRefusal::Online { node_id }),
         (true, true) if newest.is_some() => return Ok(None),
@@ -487,7 +488,7 @@ fn decide_with_token(
     // 4. Issue a certificate once an operator has approved the old key.
     let csr = check_new_key(request, &node_id, &presented, view)?;
     let key = csr.public_key_digest();
-    Ok(Some(if newest.is_some_and(|it| it.public_key == key) {
+    Ok(Some(if newest.is_some_and(|cert| cert.public_key == key) {
         ReclaimDecision::Again { node_id, key }
     } else if is_approved {
         ReclaimDecision::Grant {
@@ -659,7 +660,7 @@ fn eligible_record(
         return Err(ReclaimRefusal::Removed { node_id: node_id() });
     }
     let record = view.nodes.node(&identity.node_id);
-    if record.as_ref().is_some_and(|it| !it.accepted) {
+    if record.as_ref().is_some_and(|record| !record.accepted) {
         return Err(ReclaimRefusal::NotAccepted { node_id: node_id() });
     }
     if view.nodes.is_revoked(&identity.serial) {

@@ -195,7 +195,7 @@ impl ServiceCa {
         // Tasks can run any program, so every verifier must accept the root.
         let verdict = judge(pair.cert_pem.as_bytes(), pair.key_pem.as_bytes(), now);
         let objection = verdict.objections.into_iter().next();
-        objection.map_or(Ok(ca), |it| Err(it.into()))
+        objection.map_or(Ok(ca), |objection| Err(objection.into()))
     }
 
     /// Returns the root certificate as a single PEM block.
@@ -311,7 +311,9 @@ impl ServiceProfile<'_> {
         let is_allowed = |name: &str, max_bytes: usize| {
             (1..=max_bytes).contains(&name.len())
                 && name.bytes().all(is_name_byte)
-                && !reserved.iter().any(|it| it.eq_ignore_ascii_case(name))
+                && !reserved
+                    .iter()
+                    .any(|other| other.eq_ignore_ascii_case(name))
         };
         if !is_allowed(self.common_name, MAX_COMMON_NAME_BYTES) {
             return Err(ProfileViolation {

@@ -164,7 +164,7 @@ impl LiveTls {
             .manager_keys
             .load()
             .as_ref()
-            .and_then(|it| it.upgrade())
+            .and_then(|keys| keys.upgrade())
         else {
             return verified;
         };

@@ -191,7 +191,7 @@ impl TrustBundle {
     /// See [`TrustError`].
     pub fn from_pem_or_expired(pem: &[u8], now: OffsetDateTime) -> Result<Self, TrustError> {
         let roots = CaValidity::all_from_pem(CaKind::Root, pem);
-        Self::from_pem(pem, roots.iter().map(|it| it.not_after).fold(now, Ord::min))
+        Self::from_pem(pem, roots.iter().map(|ca| ca.not_after).fold(now, Ord::min))
     }
 
     /// Returns the bytes exactly as they were read. `GetRootCACertificate` serves these bytes, and

@@ -22,7 +22,8 @@ pub(crate) fn check(
 ) -> Result<(), X509Error> {
     let key_type = der::sequence(key.raw).and_then(|parts| Some(parts.first()?.contents));
     let mut fitting = algorithms(certificate);
-    let Some(algorithm) = fitting.find(|it| Some(it.public_key_alg_id().as_ref()) == key_type)
+    let Some(algorithm) =
+        fitting.find(|algorithm| Some(algorithm.public_key_alg_id().as_ref()) == key_type)
     else {
         return certificate.verify_signature(Some(key));
     };
@@ -45,8 +46,8 @@ fn algorithms(
     let mut fields = der::sequence(tbs.as_ref()).unwrap_or_default().into_iter();
     let named = fields.find(|field| field.tag == der::SEQUENCE);
     let named = named.filter(|_| tbs.signature == certificate.signature_algorithm);
-    let matches = move |it: &&dyn SignatureVerificationAlgorithm| {
-        named.is_some_and(|named| named.contents == it.signature_alg_id().as_ref())
+    let matches = move |algorithm: &&dyn SignatureVerificationAlgorithm| {
+        named.is_some_and(|named| named.contents == algorithm.signature_alg_id().as_ref())
     };
     CA_ALGORITHMS.iter().copied().filter(matches)
 }

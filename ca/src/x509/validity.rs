@@ -69,7 +69,7 @@ impl CaValidity {
         let blocks = pem::read(pem, limits, SurroundingText::Skip).unwrap_or_default();
         let parsed = blocks
             .iter()
-            .flat_map(|it| X509Certificate::from_der(&it.der));
+            .flat_map(|block| X509Certificate::from_der(&block.der));
         parsed.map(|(_, it)| Self::new(kind, &it)).collect()
     }
 
@@ -109,7 +109,7 @@ impl CaValidity {
 /// Returns a name as text that is safe to put in a message.
 pub(crate) fn name_text(name: &X509Name<'_>) -> String {
     let text = name.to_string();
-    let printable = text.chars().filter(|it| !it.is_control());
+    let printable = text.chars().filter(|c| !c.is_control());
     printable.take(MAX_SUBJECT_CHARS).collect()
 }
 

@@ -147,7 +147,8 @@ impl AgentContext {
     /// isn't valid yet because it was issued while a clock was ahead.
     pub(crate) fn is_out_of_validity(&self) -> bool {
         let credentials = self.tls.credentials();
-        credentials.is_some_and(|it| !it.is_valid_at(&self.tls.trust(), self.now()))
+        credentials
+            .is_some_and(|credentials| !credentials.is_valid_at(&self.tls.trust(), self.now()))
     }
 
     /// Returns true if this node's certificate is currently valid under these roots.
@@ -187,10 +188,10 @@ impl AgentContext {
     pub(crate) async fn add_managers(&self, mut added: Vec<ManagerAddress>) {
         let known = self.status.borrow().managers.clone();
         // This node's own manager may be listed with a local address.
-        let knows_self = known.iter().any(|it| it.node_id == self.node_id);
+        let knows_self = known.iter().any(|manager| manager.node_id == self.node_id);
         added.retain(|new| {
             !(knows_self && new.node_id == self.node_id)
-                && known.iter().all(|it| it.address != new.address)
+                && known.iter().all(|manager| manager.address != new.address)
         });
         if !added.is_empty() {
             self.set_managers(added.into_iter().chain(known).take(MANAGER_LIMIT).collect())

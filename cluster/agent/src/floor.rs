@@ -60,13 +60,15 @@ async fn fetch_over(
     tls: &LiveTls,
     channel: &ManagerChannel,
 ) -> Result<Option<VerifiedTrust>, tonic::Status> {
-    let cluster_id = channel.server().map_or("", |it| &it.cluster_id);
+    let cluster_id = channel.server().map_or("", |identity| &identity.cluster_id);
     Ok(fetch_history(tls, cluster_id, channel).await?.1)
 }
 
 /// Returns true if the manager has this node's own private key.
 fn is_own_manager(tls: &LiveTls, channel: &ManagerChannel) -> bool {
-    let own = tls.presented().map(|it| it.key().public_key_digest());
+    let own = tls
+        .presented()
+        .map(|credentials| credentials.key().public_key_digest());
     own.is_some_and(|own| channel.server_key() == Some(&own))
 }
 
@@ -88,7 +90,7 @@ impl From<&SessionMessage> for Announced {
 
 impl Announced {
     fn is_met_by(&self, held: &TrustFloor) -> bool {
-        let number = |link: &Option<Checkpoint>| link.as_ref().map(|it| it.number);
+        let number = |link: &Option<Checkpoint>| link.as_ref().map(|checkpoint| checkpoint.number);
         if self.is_released {
             return held.link.is_none();
         }

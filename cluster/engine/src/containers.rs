@@ -32,7 +32,7 @@ pub(crate) async fn watch(context: Arc<GateContext>) {
         let due = Instant::now() + interval;
         let closed = context.session.lock().as_ref().map(|it| it.closed.clone());
         // Subscribe first, so that a change during the check isn't missed.
-        let change = if closed.as_ref().is_some_and(|it| !it.is_cancelled()) {
+        let change = if closed.as_ref().is_some_and(|token| !token.is_cancelled()) {
             timeout_at(due, context.docker.next_manual_change())
                 .await
                 .ok()
@@ -79,7 +79,7 @@ fn compare(
 ) -> Vec<ContainerProblem> {
     let listed = containers.iter().filter_map(|(id, container)| {
         let task = assigned.tasks.get(id);
-        let kind = match task.filter(|it| state(it) <= TaskState::Running) {
+        let kind = match task.filter(|task| state(task) <= TaskState::Running) {
             None => Kind::LeftRunning,
             Some(_) if container.is_paused => Kind::Paused,
             Some(_) if container.is_renamed => Kind::Renamed,
@@ -94,8 +94,10 @@ fn compare(
         })
     });
     let missing = (assigned.tasks.values())
-        .filter(|it| is_wanted(it) && !is_attachment(it) && !containers.contains_key(&it.id))
-        .filter(|it| state(it) == TaskState::Running)
+        .filter(|task| {
+            is_wanted(task) && !is_attachment(task) && !containers.contains_key(&task.id)
+        })
+        .filter(|task| state(task) == TaskState::Running)
         .map(|task| ContainerProblem {
             kind: Kind::Missing.into(),
             task_id: task.id.clone(),
@@ -105,7 +107,7 @@ fn compare(
         });
     let mut problems: Vec<_> = listed.chain(missing).collect();
     // The leader keeps only the start of a long list, so outages come first.
-    problems.sort_by_key(|it| it.kind);
+    problems.sort_by_key(|problem| problem.kind);
     problems
 }
 
@@ -167,7 +169,11 @@ mod tests {
             (Some(TaskState::Failed), false, None),
         ] {
             let found = problems(state, has_container);
-            assert_eq!(found.first().map(|it| it.kind()), expected, "{state:?}");
+            assert_eq!(
+                found.first().map(|problem| problem.kind()),
+                expected,
+                "{state:?}"
+            );
         }
     }
 

@@ -354,7 +354,7 @@ impl GateContext {
 
     pub(crate) fn set_data_root(&self, path: &str) {
         self.status
-            .send_if_modified(|it| it.data_root.replace(path.into()) != it.data_root);
+            .send_if_modified(|status| status.data_root.replace(path.into()) != status.data_root);
     }
 
     pub(crate) fn set_is_in_docker_swarm(&self, value: bool) {

@@ -20,9 +20,9 @@ impl GateContext {
         self.change_description(|known| {
             let before = known.take().and_then(|it| it.engine).unwrap_or_default();
             let plugins = &mut description.engine.get_or_insert_default().plugins;
-            plugins.retain(|it| it.r#type != PLUGIN_TYPE);
+            plugins.retain(|plugin| plugin.r#type != PLUGIN_TYPE);
             let limitations = before.plugins.into_iter();
-            plugins.extend(limitations.filter(|it| it.r#type == PLUGIN_TYPE));
+            plugins.extend(limitations.filter(|plugin| plugin.r#type == PLUGIN_TYPE));
             *known = Some(description);
         });
     }
@@ -38,8 +38,8 @@ impl GateContext {
             return;
         }
         self.change_description(|known| {
-            if let Some(engine) = known.as_mut().and_then(|it| it.engine.as_mut()) {
-                engine.plugins.retain(|it| *it != plugin);
+            if let Some(engine) = known.as_mut().and_then(|node| node.engine.as_mut()) {
+                engine.plugins.retain(|other| *other != plugin);
                 engine.plugins.extend(applies.then_some(plugin));
             }
         });
@@ -50,8 +50,8 @@ impl GateContext {
         self.change_record(|record| {
             change(&mut record.description);
             let new = record.description.clone().map(Arc::new);
-            self.status.send_if_modified(|it| {
-                std::mem::replace(&mut it.description, new) != it.description
+            self.status.send_if_modified(|status| {
+                std::mem::replace(&mut status.description, new) != status.description
             });
         });
     }

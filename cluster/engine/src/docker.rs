@@ -191,7 +191,7 @@ struct InspectedCheck {
 impl InspectedCheck {
     fn millis_to_fail(self) -> Option<u64> {
         let [interval, timeout] =
-            [self.interval, self.timeout].map(|it| Duration::from_nanos(it).try_into().ok());
+            [self.interval, self.timeout].map(|nanos| Duration::from_nanos(nanos).try_into().ok());
         let check = HealthConfig {
             test: self.test?,
             interval,
@@ -344,7 +344,7 @@ impl DockerSocket {
             return Ok(ExitHealth::Stopped);
         }
         let check = HealthConfig {
-            retries: config.healthcheck.map_or(0, |it| it.retries),
+            retries: config.healthcheck.map_or(0, |check| check.retries),
             ..HealthConfig::default()
         };
         let health = state.health.unwrap_or_default();
@@ -363,13 +363,14 @@ impl DockerSocket {
         let events: Vec<_> = events.map_while(Result::ok).collect();
         // The engine keeps only its latest events, so the count is needed too.
         let is_unhealthy = health.failing_streak >= check.failures_needed()
-            || events.iter().any(|it| {
-                let at = it["timeNano"].as_i64().map(i128::from);
-                it["Action"] == UNHEALTHY_EVENT && at <= Some(finished_at.unix_timestamp_nanos())
+            || events.iter().any(|fields| {
+                let at = fields["timeNano"].as_i64().map(i128::from);
+                fields["Action"] == UNHEALTHY_EVENT
+                    && at <= Some(finished_at.unix_timestamp_nanos())
             });
-        let is_killed = events.iter().any(|it| {
-            let signal = it["Actor"]["Attributes"]["signal"].as_str();
-            it["Action"] == "kill" && !RELOAD_SIGNALS.contains(&signal.unwrap_or_default())
+        let is_killed = events.iter().any(|fields| {
+            let signal = fields["Actor"]["Attributes"]["signal"].as_str();
+            fields["Action"] == "kill" && !RELOAD_SIGNALS.contains(&signal.unwrap_or_default())
         });
         // Before an engine connects, it stops the containers that its previous process left behind.
         let has_restarted = Some(finished_at) <= started_at;
@@ -410,15 +411,15 @@ impl DockerSocket {
         let filters = serde_urlencoded::to_string([("filters", filters.to_string())]);
         let filters = filters.map_err(|error| self.unreachable(&error))?;
         let listed: Vec<Listed> = self.get(&format!("/containers/json?{filters}")).await?;
-        let task = |mut it: Listed| {
-            let mut label = |name: &str| it.labels.remove(&format!("com.docker.swarm.{name}"));
+        let task = |mut task: Listed| {
+            let mut label = |name: &str| task.labels.remove(&format!("com.docker.swarm.{name}"));
             let task_name = label("task.name")?;
             let container = TaskContainer {
-                id: it.id,
+                id: task.id,
                 node_id: label("node.id")?,
                 service_id: label("service.id").unwrap_or_default(),
-                is_renamed: !it.names.contains(&format!("/{task_name}")),
-                is_paused: it.state == "paused",
+                is_renamed: !task.names.contains(&format!("/{task_name}")),
+                is_paused: task.state == "paused",
                 task_name,
             };
             Some((label("task.id")?, container))
@@ -436,7 +437,9 @@ impl DockerSocket {
         let filters = serde_urlencoded::to_string([("filters", filters.to_string())]).ok()?;
         let path = format!("/events?{filters}");
         let response = self.send(Method::GET, &path, Bytes::new()).await.ok();
-        let mut events = response.filter(|it| it.status().is_success())?.into_body();
+        let mut events = response
+            .filter(|response| response.status().is_success())?
+            .into_body();
         Some(async move { events.frame().await?.ok().map(drop) })
     }
 
@@ -612,7 +615,7 @@ mod tests {
             (Some(101), ExitHealth::Stopped),
         ] {
             let (_dir, docker) = with_event("kill", 99, 1);
-            let at = started_at.map(|it| OffsetDateTime::from_unix_timestamp(it).unwrap());
+            let at = started_at.map(|at| OffsetDateTime::from_unix_timestamp(at).unwrap());
             assert_eq!(docker.exit_health("c", at).await.unwrap(), expected);
         }
     }

@@ -242,12 +242,12 @@ impl Gate {
 
     /// Applies the cluster's latest node object, network keys, and managers.
     pub fn follow_node(&self, node: &Node, keys: Vec<EncryptionKey>, managers: &[WeightedPeer]) {
-        let peers = managers.iter().filter_map(|it| it.peer.as_ref());
-        let addresses = peers.filter_map(|it| it.addr.parse::<SocketAddr>().ok());
+        let peers = managers.iter().filter_map(|peer| peer.peer.as_ref());
+        let addresses = peers.filter_map(|peer| peer.addr.parse::<SocketAddr>().ok());
         self.context.cluster.send_modify(|cluster| {
             cluster.node = Some(Arc::new(node.clone()));
             cluster.keys.record(keys);
-            cluster.managers = addresses.map(|it| it.ip()).collect();
+            cluster.managers = addresses.map(|addr| addr.ip()).collect();
         });
     }
 
@@ -268,7 +268,7 @@ impl Gate {
     /// needs all of a container's mounts, even after the container has exited.
     fn provide_launcher(&self, assigned: &AssignedSet) {
         let tasks = assigned.tasks.values();
-        let users: Vec<_> = tasks.filter(|it| !it.variables.is_empty()).collect();
+        let users: Vec<_> = tasks.filter(|task| !task.variables.is_empty()).collect();
         if users.is_empty() {
             self.context.launcher.remove();
         } else if let Err(reason) = self.context.launcher.install() {
@@ -288,7 +288,7 @@ impl Gate {
     pub fn reject(&self, task: &Task, reason: String, cause: ExitHealth) {
         let statuses = &self.context.statuses;
         let sent = self.context.cluster.borrow().assigned.clone();
-        let is_sent = sent.is_some_and(|it| it.tasks.contains_key(&task.id));
+        let is_sent = sent.is_some_and(|set| set.tasks.contains_key(&task.id));
         if !is_sent && statuses.latest(task).state() <= TaskState::Assigned {
             let status = TaskStatus {
                 timestamp: Some(timestamp(self.clock.now())),

@@ -118,7 +118,7 @@ async fn step(context: &GateContext, docker: &DockerSocket) -> Result<StepOutcom
     let is_in_swarm = !["inactive", ""].contains(&info.swarm.local_node_state.as_str());
     context.set_is_in_docker_swarm(is_in_swarm && wanted == Wanted::Nothing && next == Step::Stay);
     let address = wanted.address();
-    let limitation = address.and_then(|it| version_limitation(&info.server_version, it));
+    let limitation = address.and_then(|ip| version_limitation(&info.server_version, ip));
     let has_moved = matches!(next, Step::Moved { .. });
     context.set_limitation(PLUGIN_ISOLATED, has_moved || limitation.is_some());
     // An engine creates overlay networks only in the `active` state.
@@ -466,7 +466,7 @@ mod tests {
             context.set_description(NodeDescription::default());
             let description = context.status.borrow().description.clone().unwrap();
             let plugins = &description.engine.as_ref().unwrap().plugins;
-            let names: Vec<&str> = plugins.iter().map(|it| &*it.name).collect();
+            let names: Vec<&str> = plugins.iter().map(|plugin| &*plugin.name).collect();
             assert_eq!(names, expected, "{state} at {address}");
         }
     }

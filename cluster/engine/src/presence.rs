@@ -33,8 +33,8 @@ pub(crate) async fn watch(context: Arc<GateContext>, clock: Arc<dyn Clock>) {
     loop {
         sleep(INTERVAL).await;
         let session = context.session.lock().clone();
-        let is_closed =
-            session.is_some_and(|it| it.closed.is_cancelled()) && context.former_roots().is_empty();
+        let is_closed = session.is_some_and(|session| session.closed.is_cancelled())
+            && context.former_roots().is_empty();
         closed_checks = if is_closed { closed_checks + 1 } else { 0 };
         context.set_limitation(PLUGIN_ENGINE_OFFLINE, closed_checks >= CLOSED_CHECKS);
         let now = Instant::now();
@@ -58,7 +58,8 @@ pub(crate) async fn watch(context: Arc<GateContext>, clock: Arc<dyn Clock>) {
         let is_lost = !context.node_id().is_empty() && silent_for >= TIMEOUT;
         // An engine that is joining has only been silent because it wasn't a member.
         let is_shown = is_lost && context.joining.lock().is_none();
-        (context.status).send_if_modified(|it| mem::replace(&mut it.is_lost, is_shown) != is_shown);
+        (context.status)
+            .send_if_modified(|status| mem::replace(&mut status.is_lost, is_shown) != is_shown);
         if !is_lost {
             continue;
         }

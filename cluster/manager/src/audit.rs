@@ -131,7 +131,8 @@ impl Replica {
         });
         let (first, gap) = found.unwrap_or_default();
         if self.audit.has_records_before(first) {
-            self.on_audit_disk(move |it| it.delete_before(first)).await;
+            self.on_audit_disk(move |store| store.delete_before(first))
+                .await;
         }
         // A single manager has nowhere to get records from. Queries and exports report the gap.
         let Some(gap) = gap.filter(|_| !self.is_alone()) else {

@@ -41,10 +41,10 @@ pub(crate) fn decide_on_caller(
     let mut peer = admission::Peer::from(caller.member()?);
     Ok(core.read(|state| {
         if state.certificate(peer.identity.serial.as_bytes()).is_none() {
-            let own = core.tls.upgrade().and_then(|it| it.presented());
+            let own = core.tls.upgrade().and_then(|tls| tls.presented());
             peer.key = caller.key();
-            peer.is_vouched_for =
-                own.is_some_and(|it| Some(it.key().public_key_digest()) == peer.key);
+            peer.is_vouched_for = own
+                .is_some_and(|credentials| Some(credentials.key().public_key_digest()) == peer.key);
         }
         decide(core, state, peer, call)
     }))
@@ -78,7 +78,7 @@ pub(crate) fn check_incarnation(state: &State, incarnation: u64) -> Result<(), S
 pub(crate) fn retain(core: &Core, state: &State, identity: &NodeIdentity) -> Retain {
     let is_manager = || {
         let node = state.node(&identity.node_id);
-        identity.role == Role::Manager && node.is_some_and(|it| it.role() == NodeRole::Manager)
+        identity.role == Role::Manager && node.is_some_and(|node| node.role() == NodeRole::Manager)
     };
     match decide(core, state, identity.into(), Call::Member) {
         Admission::Accept => Retain::Keep,
@@ -304,7 +304,7 @@ mod tests {
         let results = |state: &State, caller: &NodeIdentity| {
             leaders
                 .each_ref()
-                .map(|it| may_have_missed_certificate(state, it, caller))
+                .map(|leader| may_have_missed_certificate(state, leader, caller))
         };
         assert_eq!(results(&world.state, &caller), [false, false, true, true]);
         world.run(Op::RequestCertificate(RequestCertificate {

@@ -85,9 +85,9 @@ impl Disconnector {
             // snapshot are disconnected.
             Change::Cluster { old, new } => {
                 self.recheck_all();
-                let [old, new] =
-                    [old, new].map(|it| it.as_ref().and_then(|it| it.past_roots.last()));
-                if old != new && new.is_some_and(|it| it.cross_signed.is_empty()) {
+                let [old, new] = [old, new]
+                    .map(|root| root.as_ref().and_then(|cluster| cluster.past_roots.last()));
+                if old != new && new.is_some_and(|root| root.cross_signed.is_empty()) {
                     let closing = self.clone().close_old_root_connections();
                     tokio::spawn(self.stopped.clone().run_until_cancelled_owned(closing));
                 }
@@ -113,8 +113,8 @@ impl Disconnector {
     /// root. Managers that are recognized by their keys stay connected.
     async fn close_old_root_connections(self) {
         let is_trusted = |state: &State| {
-            let roots = state.cluster().map(|it| it.trusted_roots());
-            roots.is_some_and(|it| self.replica.trust.uses_root(&it))
+            let roots = state.cluster().map(|cluster| cluster.trusted_roots());
+            roots.is_some_and(|roots| self.replica.trust.uses_root(&roots))
         };
         while !self.core.read(is_trusted) {
             tokio::time::sleep(ROOT_POLL_INTERVAL).await;
@@ -122,7 +122,7 @@ impl Disconnector {
         let issuer = self.core.read(|state| {
             PublicKeyDigest::of_certificate_pem(signing_certificate(state.cluster()?))
         });
-        let issuer = issuer.as_ref().map(|it| it.as_bytes().as_slice());
+        let issuer = issuer.as_ref().map(|key| key.as_bytes().as_slice());
         let now = self.core.clock.now();
         let stays = |state: &State, identity: &NodeIdentity| {
             state
@@ -130,7 +130,7 @@ impl Disconnector {
                 .is_some_and(|record| {
                     let mut keys = manager_keys(state, &identity.node_id, now).into_iter();
                     record.issuer.as_deref() == issuer
-                        || keys.any(|it| it.key.serial == record.serial)
+                        || keys.any(|key| key.key.serial == record.serial)
                 })
         };
         self.connections.retain(|identity| {

@@ -118,7 +118,7 @@ impl Images {
         lookups: &mut [ImageLookup],
     ) -> Option<Op> {
         // Lookups that a rollout is waiting for come first.
-        lookups.sort_by_key(|it| (!it.is_urgent, it.has_failed));
+        lookups.sort_by_key(|lookup| (!lookup.is_urgent, lookup.has_failed));
         let results = lookups.iter().filter_map(|lookup| {
             let credentials = lookup.credentials(state).unwrap_or_default();
             let reuse = if lookup.is_urgent {
@@ -173,7 +173,8 @@ impl Images {
             _ => {}
         }
         let stack = stack.map(str::to_owned);
-        let is_own = |it: &&Entry| matches!(it, Entry::Reading { stack: own } if *own == stack);
+        let is_own =
+            |entry: &&Entry| matches!(entry, Entry::Reading { stack: own } if *own == stack);
         if entries.values().filter(is_own).count() < MAX_LOOKUPS_PER_STACK {
             entries.insert(key.clone(), Entry::Reading { stack });
             let read = Arc::clone(self).read(key, credentials);
@@ -228,7 +229,7 @@ impl Images {
 
     fn pause(&self, client: &Client) -> Option<(Instant, String)> {
         let pause = self.pauses.lock().get(client).cloned();
-        pause.filter(|it| it.0 > Instant::now())
+        pause.filter(|at| at.0 > Instant::now())
     }
 }
 
@@ -370,7 +371,7 @@ mod tests {
         ] {
             for (outcome, order) in outcomes
                 .iter()
-                .flat_map(|it| [(it, [own, other]), (it, [other, own])])
+                .flat_map(|outcome| [(outcome, [own, other]), (outcome, [other, own])])
             {
                 let (images, _) = images(*outcome);
                 let mut results = Vec::new();

@@ -15,7 +15,8 @@ pub(crate) const CANCELLATION_WAIT: Duration = Duration::from_millis(200);
 /// Rejects a renewal request if the node has since opened a session with a newer certificate.
 pub(crate) fn check_renewal(state: &State, caller: &NodeIdentity) -> Result<(), Status> {
     let record = state.certificate(caller.serial.as_bytes());
-    if record.is_some_and(|it| *it.node_id == *caller.node_id && it.superseded_at != 0) {
+    if record.is_some_and(|record| *record.node_id == *caller.node_id && record.superseded_at != 0)
+    {
         return Err(Status::aborted(
             "this node is already using a newer certificate; renew with that certificate",
         ));

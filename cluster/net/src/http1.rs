@@ -67,7 +67,7 @@ mod tests {
             let body = send_once(client, request).await.unwrap().into_body();
             read_body(body, max_bytes)
                 .await
-                .map_err(|it| it.to_string())
+                .map_err(|error| error.to_string())
         });
         let body = body.await.ok();
         let closed = timeout(Duration::from_secs(1), server).await;

@@ -136,7 +136,7 @@ impl PreVotes {
         // If its log was deleted, this manager counts toward a quorum only if the others need it.
         let has_granted = |id: &RaftId| self.granted_at.lock().get(id).is_some_and(is_recent);
         if group.has_lost_files()
-            && !group.with_quorum(|it| it.needs_me() || it.is_reached(has_granted))
+            && !group.with_quorum(|quorum| quorum.needs_me() || quorum.is_reached(has_granted))
         {
             return Err(Ineligible::LogRemoved);
         }

@@ -71,7 +71,9 @@ impl StateMachine {
         let latest = snapshots.latest();
         StateMachine {
             application,
-            position: latest.map(|it| it.meta().clone()).unwrap_or_default(),
+            position: latest
+                .map(|snapshot| snapshot.meta().clone())
+                .unwrap_or_default(),
             files: Files {
                 log,
                 snapshots,

@@ -79,12 +79,12 @@ pub async fn force_single_member(me: &Identity, machine: &StateMachine) -> Resul
         let mut log = machine.files.log.clone();
         let mut last = log.get_log_state().await?.last_log_id;
         // A snapshot was installed, but the log that it covers hasn't been purged yet.
-        if let Some(applied) = machine.last_applied().filter(|it| last < Some(*it)) {
+        if let Some(applied) = machine.last_applied().filter(|id| last < Some(*id)) {
             log.purge(applied).await?;
             last = Some(applied);
         }
         let Some(last) = last else { return Ok(false) };
-        let voted = log.read_vote().await?.map_or(0, |it| it.leader_id.term);
+        let voted = log.read_vote().await?.map_or(0, |vote| vote.leader_id.term);
         let vote = Vote::new_committed(voted.max(last.leader_id.term) + 1, me.raft_id);
         log.save_vote(&vote).await?;
         let entry = Entry {

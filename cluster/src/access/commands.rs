@@ -50,9 +50,11 @@ impl State {
             Op::PurgeSecret(op) => secret(&op.secret_id).and(grant.check_name("secret", &op.name)),
             Op::ImportSecrets(op) => {
                 let mut created = op.created.iter();
-                created.try_for_each(|it| grant.check_name("secret", names::secret_name(it)))?;
-                let mut updated = op.updated.iter().flat_map(|it| &it.changes);
-                updated.try_for_each(|it| secret(&it.object_id))
+                created.try_for_each(|secret| {
+                    grant.check_name("secret", names::secret_name(secret))
+                })?;
+                let mut updated = op.updated.iter().flat_map(|op| &op.changes);
+                updated.try_for_each(|change| secret(&change.object_id))
             }
             Op::CreateConfig(op) => {
                 grant.check_name("config", op.config.as_ref().map_or("", names::config_name))
@@ -109,7 +111,7 @@ impl Grant {
         let is_own = |stack: &str| {
             self.unconfined
                 .iter()
-                .any(|it| it.eq_ignore_ascii_case(stack))
+                .any(|other| other.eq_ignore_ascii_case(stack))
         };
         Err(Refusal::denied(match owner_of(name) {
             Some(stack) if is_own(stack) => format!(

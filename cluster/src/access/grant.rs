@@ -84,7 +84,7 @@ impl State {
             )))
         };
         let mut certificates = user.certificates.iter();
-        let Some(certificate) = certificates.find(|it| it.serial == credential.serial) else {
+        let Some(certificate) = certificates.find(|cert| cert.serial == credential.serial) else {
             return reject("is no longer valid");
         };
         match certificate.status_at(now) {

@@ -48,7 +48,7 @@ pub fn check_stack_name(name: &str) -> Result<(), Refusal> {
         && name.starts_with(|first: char| first.is_ascii_alphanumeric())
         && name
             .bytes()
-            .all(|it| it.is_ascii_alphanumeric() || it == b'-');
+            .all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
     if is_valid {
         return Ok(());
     }

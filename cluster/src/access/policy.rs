@@ -30,13 +30,15 @@ impl UsePolicy {
             || self
                 .services
                 .iter()
-                .any(|it| it.eq_ignore_ascii_case(service))
+                .any(|other| other.eq_ignore_ascii_case(service))
     }
 
     /// Returns the policy with sorted, lowercase names.
     pub(crate) fn normalized(mut self) -> Result<UsePolicy, Refusal> {
         for names in [&mut self.stacks, &mut self.services] {
-            names.iter_mut().for_each(|it| it.make_ascii_lowercase());
+            names
+                .iter_mut()
+                .for_each(|stack| stack.make_ascii_lowercase());
             names.sort();
             names.dedup();
         }
@@ -46,8 +48,10 @@ impl UsePolicy {
             ))
             .hint("allow entire stacks instead of their services"));
         }
-        self.stacks.iter().try_for_each(|it| check_stack_name(it))?;
-        match self.services.iter().find(|it| check_name(it).is_err()) {
+        self.stacks
+            .iter()
+            .try_for_each(|stack| check_stack_name(stack))?;
+        match self.services.iter().find(|name| check_name(name).is_err()) {
             Some(name) => Err(
                 Refusal::invalid(format!("{name:?} is not a valid service name"))
                     .hint("specify the full name, such as shop_web"),
@@ -77,7 +81,8 @@ impl State {
         }
         let annotations = self.payload_annotations(object);
         let is_stack = |owner: &&str| {
-            let is_labeled = stack_of(annotations).is_some_and(|it| it.eq_ignore_ascii_case(owner));
+            let is_labeled =
+                stack_of(annotations).is_some_and(|stack| stack.eq_ignore_ascii_case(owner));
             self.confinement(owner).is_some() || (is_labeled && check_stack_name(owner).is_ok())
         };
         let stack = owner_of(name_of(annotations)).filter(is_stack);
@@ -86,7 +91,9 @@ impl State {
             services: Vec::new(),
         };
         let uses = |spec: &TaskSpec| payloads_of(spec).any(|used| used == object);
-        let services = self.services().filter(|it| task_specs(it).any(uses));
+        let services = self
+            .services()
+            .filter(|service| task_specs(service).any(uses));
         let tasks = self.tasks().filter(|task| !is_final(task));
         let tasks = tasks.filter(|task| uses(task.spec()));
         let of_tasks = tasks.map(|task| name_of(task.service_annotations.as_ref()));
@@ -135,8 +142,8 @@ impl Check<'_> {
     /// A confined service gets the same error for another stack's object as for a missing one.
     fn reference(&mut self, object: PayloadId<'_>, name: &str) {
         let kind = object.kind;
-        let stack = self.stack.map(|it| it.stack.as_str());
-        let owner = self.rules.owner(name).map(|it| it.stack.as_str());
+        let stack = self.stack.map(|stack| stack.stack.as_str());
+        let owner = self.rules.owner(name).map(|stack| stack.stack.as_str());
         let stored = self.rules.state.payload_annotations(object);
         let policy = self.rules.policy(object);
         let is_allowed = if stored.is_some_and(|stored| stored.name == name) {

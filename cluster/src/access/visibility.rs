@@ -74,7 +74,7 @@ impl Scope {
         let has_service = || {
             state
                 .services()
-                .any(|it| belongs_to(it.owning_name(), stack))
+                .any(|service| belongs_to(service.owning_name(), stack))
         };
         let exists = || state.confinement(stack).is_some() || has_service();
         (!self.owns(&format!("{stack}_")) && exists()).then(|| format!("stack {stack}"))
@@ -83,7 +83,7 @@ impl Scope {
     fn describe(&self, state: &State, input: &str, is_visible: bool) -> Option<String> {
         macro_rules! find {
             ($kind:ty, $noun:literal) => {
-                match <$kind>::find(state, input, &|it| self.sees(state, it) == is_visible) {
+                match <$kind>::find(state, input, &|task| self.sees(state, task) == is_visible) {
                     Lookup::Found(it) => Some(format!("{} {}", $noun, it.owning_name())),
                     Lookup::NotFound | Lookup::Ambiguous(_) => None,
                 }
@@ -103,24 +103,24 @@ impl State {
     pub fn objects_without_stack_label(&self, stack: &str) -> Vec<String> {
         let services = self
             .services()
-            .filter_map(|it| Some(("service", it.spec.as_ref()?.annotations.as_ref()?)));
+            .filter_map(|service| Some(("service", service.spec.as_ref()?.annotations.as_ref()?)));
         let secrets = self
             .secrets()
-            .filter_map(|it| Some(("secret", it.spec.as_ref()?.annotations.as_ref()?)));
+            .filter_map(|secret| Some(("secret", secret.spec.as_ref()?.annotations.as_ref()?)));
         let configs = self
             .configs()
-            .filter_map(|it| Some(("config", it.spec.as_ref()?.annotations.as_ref()?)));
+            .filter_map(|config| Some(("config", config.spec.as_ref()?.annotations.as_ref()?)));
         let networks = self
             .networks()
-            .filter_map(|it| Some(("network", it.spec.as_ref()?.annotations.as_ref()?)));
+            .filter_map(|network| Some(("network", network.spec.as_ref()?.annotations.as_ref()?)));
         let all = services.chain(secrets).chain(configs).chain(networks);
         let live = all
             .filter(|(_, it)| !it.labels.contains_key(STACK_LABEL))
             .map(|(kind, it)| (kind, &it.name));
         let retained = self.sources.retained.values();
         let retained = retained
-            .filter(|it| it.stack.is_empty())
-            .map(|it| ("removed secret", &it.name));
+            .filter(|retained| retained.stack.is_empty())
+            .map(|retained| ("removed secret", &retained.name));
         live.chain(retained)
             .filter(|(_, name)| belongs_to(name, stack))
             .map(|(kind, name)| format!("{kind} {name}"))
@@ -198,7 +198,7 @@ impl Owned for Network {
 
     fn is_granted_to(&self, state: &State, stack: &str) -> bool {
         let confinement = state.confinement(stack);
-        confinement.is_some_and(|it| it.has(GrantKind::Network, self.owning_name()))
+        confinement.is_some_and(|stack| stack.has(GrantKind::Network, self.owning_name()))
     }
 
     fn find(state: &State, input: &str, is_visible: &dyn Fn(&Self) -> bool) -> Lookup<Self> {

@@ -96,7 +96,7 @@ impl State {
         let rotates =
             unlock_key::is_tracked(&new) && unlock_key::epoch(&new) != unlock_key::epoch(old);
         let [old_hash, new_hash] =
-            [old, &new].map(|it| it.root_ca.as_ref().map(|it| &it.ca_cert_hash));
+            [old, &new].map(|cluster| cluster.root_ca.as_ref().map(|root| &root.ca_cert_hash));
         let new_hash = new_hash
             .filter(|_| new_hash != old_hash && new.feature_level >= REVOCATION_LEVEL)
             .cloned();

@@ -61,7 +61,7 @@ impl State {
         for service in self.services() {
             let texts = &service.spec().task().placement().constraints;
             let mut tasks = self.tasks_of_service(&service.id);
-            let has_tasks = tasks.any(|it| it.node_id == engine.id && is_wanted(it));
+            let has_tasks = tasks.any(|task| task.node_id == engine.id && is_wanted(task));
             for (text, parsed) in texts
                 .iter()
                 .zip(parse_constraints(texts).unwrap_or_default())

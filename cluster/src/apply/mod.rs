@@ -79,7 +79,7 @@ impl State {
         self.prune_certificate_records(&stamp.time);
         self.forget_removed_networks();
         self.record_last_uses(&effect.changes, stamp.time);
-        let audit = entries.map(|it| it.commit(self, &effect.changes, &stamp.time));
+        let audit = entries.map(|entries| entries.commit(self, &effect.changes, &stamp.time));
         Ok(Applied {
             version: stamp.version,
             changes: effect.changes,

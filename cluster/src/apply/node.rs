@@ -308,7 +308,7 @@ fn observe(node: &Node, observation: NodeObservation, stamp: &Stamp, level: u32)
         new.first_session_at.get_or_insert(stamp.time);
         let serial = &observation.session_serial;
         new.pending_return
-            .take_if(|it| level >= REVOCATION_LEVEL && it.serial == *serial);
+            .take_if(|pending| level >= REVOCATION_LEVEL && pending.serial == *serial);
     }
     mark_certificate_in_use(&mut new, &observation.session_serial, stamp);
     let is_same = new == *node;

@@ -18,8 +18,8 @@ impl State {
     /// Returns when the cluster last continued from a state that may lack later changes.
     pub fn recovered_at(&self) -> Option<Timestamp> {
         let cluster = self.cluster()?;
-        let restored_at = cluster.restoration.and_then(|it| it.at);
-        let recovered_at = cluster.recovery.and_then(|it| it.at);
+        let restored_at = cluster.restoration.and_then(|restoration| restoration.at);
+        let recovered_at = cluster.recovery.and_then(|recovery| recovery.at);
         let times = [restored_at, cluster.history_gap, recovered_at];
         times.into_iter().flatten().reduce(later)
     }
@@ -42,10 +42,12 @@ impl State {
             }
             unreviewed(op.cause(), stamp.time)
         } else {
-            let last = self.cluster().and_then(|it| it.recovery);
-            let last = last.filter(|it| !it.reviewed).ok_or(Refusal::precondition(
-                "there is no recovery warning to dismiss",
-            ))?;
+            let last = self.cluster().and_then(|cluster| cluster.recovery);
+            let last = last
+                .filter(|recovery| !recovery.reviewed)
+                .ok_or(Refusal::precondition(
+                    "there is no recovery warning to dismiss",
+                ))?;
             Recovery {
                 reviewed: true,
                 ..last
@@ -62,8 +64,8 @@ impl State {
     fn require_value_checks(&mut self, stamp: &Stamp) -> Vec<Change> {
         let nodes = self
             .nodes()
-            .filter(|it| it.reports_values() && it.unsaved_values.is_none());
-        let ids: Vec<_> = nodes.map(|it| it.id.clone()).collect();
+            .filter(|node| node.reports_values() && node.unsaved_values.is_none());
+        let ids: Vec<_> = nodes.map(|node| node.id.clone()).collect();
         let effect = self.change_nodes(&ids, stamp, |node| {
             node.require_value_check(stamp.time);
             Some(())

@@ -209,7 +209,7 @@ impl State {
         let mut saved = ids.clone();
         saved.retain(|id| {
             self.node(id)
-                .is_some_and(|it| self.unsaved().has_saved_all(it))
+                .is_some_and(|node| self.unsaved().has_saved_all(node))
         });
         Ok(self.change_nodes(ids, stamp, |node| {
             let is_saved = saved.contains(&node.id);
@@ -285,12 +285,12 @@ fn has_safe_history(cluster: &Cluster) -> bool {
     cluster
         .trust_history
         .as_ref()
-        .is_some_and(|it| !it.key.is_empty())
-        && rotation.is_none_or(|it| !it.compromised)
+        .is_some_and(|history| !history.key.is_empty())
+        && rotation.is_none_or(|rotation| !rotation.compromised)
         && cluster
             .past_issuers
             .iter()
-            .all(|it| it.closed || !it.compromised)
+            .all(|issuer| issuer.closed || !issuer.compromised)
 }
 
 /// Installs a root that is unrelated to the previous one.

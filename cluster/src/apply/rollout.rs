@@ -23,7 +23,7 @@ impl State {
 
     /// Returns how a version is rolled out unless its author requests a safe rollout.
     pub(super) fn default_rollout(&self) -> Rollout {
-        if self.cluster().is_some_and(|it| it.safe_rollouts) {
+        if self.cluster().is_some_and(|cluster| cluster.safe_rollouts) {
             Rollout::SafeByDefault
         } else {
             Rollout::Immediate
@@ -55,7 +55,7 @@ impl State {
     pub(super) fn record_image_checks(&mut self, op: RecordImageChecks) -> Effect {
         let mut effect = Effect::default();
         for (id, check) in op.tasks {
-            let Some(mut task) = self.task(&id).map(|it| Task::clone(it)) else {
+            let Some(mut task) = self.task(&id).map(|task| Task::clone(task)) else {
                 continue;
             };
             if check.problem.is_empty() {
@@ -78,7 +78,7 @@ impl State {
         if service.known_checks.last() != Some(&known) {
             let mut service = Service::clone(service);
             let checks = &mut service.known_checks;
-            checks.retain(|it| it.source != known.source);
+            checks.retain(|check| check.source != known.source);
             checks.push(known);
             checks.drain(..checks.len().saturating_sub(MAX_KNOWN_CHECKS));
             self.set_service(&task.service_id, Some(service));
@@ -90,7 +90,7 @@ impl State {
         let end = |history: Option<&mut VersionHistory>| {
             let current = history.and_then(VersionHistory::current_mut);
             let current = current
-                .filter(|it| it.number == op.version)
+                .filter(|version| version.number == op.version)
                 .ok_or(Refusal::Stale)?;
             current.trials.retain(|id| !op.service_ids.contains(id));
             Ok::<_, Refusal>(())

@@ -114,10 +114,10 @@ impl State {
             new.spec_changed = self.version_of_spec(stamp);
         }
         if let Some(request) = &old.spec().request
-            && new.spec.as_ref().is_some_and(|it| it.request.is_none())
+            && new.spec.as_ref().is_some_and(|spec| spec.request.is_none())
         {
             new.former_stack.clone_from(&request.stack);
-            new.former_stack_until = stamp.as_version().map_or(0, |it| it.index);
+            new.former_stack_until = stamp.as_version().map_or(0, |version| version.index);
         }
         if is_replaced {
             let task = new.spec.as_mut().and_then(|spec| spec.task.as_mut());
@@ -126,7 +126,8 @@ impl State {
             if new.spec == old.spec && self.feature_level() >= REVOCATION_LEVEL {
                 use update_status::State::{RollbackStarted, Updating};
                 let status = old.update_status.clone();
-                let status = status.filter(|it| matches!(it.state(), Updating | RollbackStarted));
+                let status =
+                    status.filter(|status| matches!(status.state(), Updating | RollbackStarted));
                 new.update_status = new.update_status.or(status);
             }
         }

@@ -69,8 +69,10 @@ impl State {
         });
         self.set_cluster(cluster);
         for mut node in managers {
-            let successor = successors.iter().find(|it| it.node_id == node.id);
-            let extra = successor.and_then(|it| it.engine_certificate.as_ref());
+            let successor = successors
+                .iter()
+                .find(|successor| successor.node_id == node.id);
+            let extra = successor.and_then(|successor| successor.engine_certificate.as_ref());
             self.supersede_stock_certificates(&node.id, extra, &stamp);
             match successor {
                 Some(successor) => {
@@ -82,7 +84,9 @@ impl State {
             self.set_node(&node.id.clone(), Some(node));
         }
         // As after a leader change, a node is ready only once it has a session with this cluster.
-        let ready = self.nodes().filter(|it| node_state(it) == NodeState::Ready);
+        let ready = self
+            .nodes()
+            .filter(|node| node_state(node) == NodeState::Ready);
         for mut node in ready.map(|node| Node::clone(node)).collect::<Vec<_>>() {
             let status = node.status.get_or_insert_default();
             status.set_state(NodeState::Unknown);
@@ -140,11 +144,13 @@ impl State {
 
     /// Returns the managers on whose hosts the operator must still confirm the way back.
     pub fn unconfirmed_managers(&self) -> impl Iterator<Item = &Node> {
-        let confirmed = self.takeover().map_or(&[][..], |it| &it.returning);
+        let confirmed = self
+            .takeover()
+            .map_or(&[][..], |takeover| &takeover.returning);
         let nodes = self.nodes.values().map(|node| &**node);
         nodes
             .filter(|node| [node.role(), desired_role(node)].contains(&NodeRole::Manager))
-            .filter(move |node| confirmed.iter().all(|it| it.node_id != node.id))
+            .filter(move |node| confirmed.iter().all(|manager| manager.node_id != node.id))
     }
 
     /// Rejects changes while the state is being handed to Docker, which would never see them.
@@ -185,7 +191,9 @@ impl State {
             Step::Confirm | Step::Freeze if takeover.is_frozen() => {}
             Step::Confirm => {
                 self.existing_node(&op.node_id)?;
-                takeover.returning.retain(|it| it.node_id != op.node_id);
+                takeover
+                    .returning
+                    .retain(|manager| manager.node_id != op.node_id);
                 takeover.returning.push(ReturningManager {
                     node_id: op.node_id,
                     can_start_alone: op.can_start_alone,
@@ -210,14 +218,14 @@ impl State {
         if floor::is_release_due(self) || self.unconfirmed_managers().next().is_some() {
             return Err(Refusal::Stale);
         }
-        let is_manager = |it: &&ReturningManager| {
-            let node = self.node(&it.node_id);
+        let is_manager = |manager: &&ReturningManager| {
+            let node = self.node(&manager.node_id);
             node.is_some_and(|node| {
                 node.role() == NodeRole::Manager && desired_role(node) == NodeRole::Manager
             })
         };
         let managers = takeover.returning.iter().filter(is_manager);
-        let first = managers.max_by_key(|it| it.can_start_alone);
+        let first = managers.max_by_key(|manager| manager.can_start_alone);
         Ok(first.ok_or(Refusal::Stale)?.node_id.clone())
     }
 

@@ -204,7 +204,7 @@ impl State {
                 let surplus = self.surplus(&step, usize::try_from(keep).unwrap_or(usize::MAX));
                 step.history
                     .versions
-                    .retain(|it| !surplus.contains(&it.number));
+                    .retain(|version| !surplus.contains(&version.number));
             }
         }
         if change.keep_newer && step.history.decided_at != decided_at {
@@ -224,20 +224,20 @@ impl State {
         check_payload(step.kind, data.len())?;
         let is_same = self.is_current_data(step.object(), &data);
         let earlier = step.history.current();
-        let in_place = earlier.filter(|it| step.replaces_tasks && !it.replaces_tasks);
+        let in_place = earlier.filter(|version| step.replaces_tasks && !version.replaces_tasks);
         if !is_same || in_place.is_some() {
             // If the new tasks fail, the rollback must skip recent data that is the same, or that
             // the working tasks never read. Rollbacks skip versions that were never current.
-            let skipped = in_place.filter(|it| {
-                let age = stamp.time.seconds - it.began_at().map_or(0, |it| it.seconds);
+            let skipped = in_place.filter(|version| {
+                let age = stamp.time.seconds - version.began_at().map_or(0, |at| at.seconds);
                 age <= ROLLBACK_WINDOW_SECS
-                    && it.number > step.history.valid_from.max(FIRST_VERSION)
-                    && (is_same || self.versions().is_unread(step.object(), it.number))
+                    && version.number > step.history.valid_from.max(FIRST_VERSION)
+                    && (is_same || self.versions().is_unread(step.object(), version.number))
             });
-            let skipped = skipped.map(|it| it.number);
+            let skipped = skipped.map(|version| version.number);
             self.add_version(step, data, false, author, stamp)?;
             let mut versions = step.history.versions.iter_mut();
-            if let Some(version) = versions.find(|it| Some(it.number) == skipped) {
+            if let Some(version) = versions.find(|version| Some(version.number) == skipped) {
                 version.last_current = 0;
             }
         } else if !self.versions().awaits_decision(step.object()) {
@@ -347,7 +347,7 @@ impl State {
             && self
                 .unsaved()
                 .values_to_save(step.object())
-                .any(|it| !it.is_supplied);
+                .any(|value| !value.is_supplied);
         step.history.versions.push(VersionRecord {
             number,
             was_generated,
@@ -366,7 +366,7 @@ impl State {
         }
         step.history
             .versions
-            .retain(|it| !surplus.contains(&it.number));
+            .retain(|version| !surplus.contains(&version.number));
         if step.history.versions.len() > MAX_VERSIONS {
             return Err(Refusal::precondition(format!(
                 "tasks still hold {} earlier versions of this {kind}",
@@ -458,7 +458,7 @@ impl State {
         let history = &step.history;
         let mut in_use = self.versions().versions_in_use(step.object());
         let held = self.unsaved().values_to_save(step.object());
-        in_use.extend(held.filter_map(|it| self.unsaved().saved_version(it)));
+        in_use.extend(held.filter_map(|value| self.unsaved().saved_version(value)));
         if self.records_version_history() {
             history.surplus(keep, &in_use)
         } else {
@@ -481,10 +481,12 @@ impl State {
         if history.version(FIRST_VERSION).is_none() {
             self.remember_original_data(PayloadId::new(kind, &id), digest_key);
         }
-        let is_rescued = history.current().is_some_and(|it| it.was_generated);
+        let is_rescued = history
+            .current()
+            .is_some_and(|version| version.was_generated);
         if let Some(secret) = self
             .secret(&id)
-            .filter(|it| kind == Kind::Secret && (it.uses_generate() || is_rescued))
+            .filter(|secret| kind == Kind::Secret && (secret.uses_generate() || is_rescued))
             && data.is_some()
             && self.has_safe_secrets()
         {

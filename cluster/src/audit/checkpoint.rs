@@ -85,7 +85,7 @@ impl Checkpoint {
     pub fn parse(text: &str) -> Option<Checkpoint> {
         let mut lines = text.split('\n');
         Some(Checkpoint {
-            origin: lines.next().filter(|it| is_key_name(it))?.to_owned(),
+            origin: lines.next().filter(|line| is_key_name(line))?.to_owned(),
             size: lines.next()?.parse().ok()?,
             root: STANDARD.decode(lines.next()?).ok()?.try_into().ok()?,
         })

@@ -93,7 +93,7 @@ impl Object {
                 let secret = state.secret(id)?;
                 let released = secret.origin.as_ref().map(|it| it.released_stack.as_str());
                 let owner = state.confined_owner(names::secret_name(secret));
-                owner.or(released.filter(|it| !it.is_empty()))
+                owner.or(released.filter(|stack| !stack.is_empty()))
             }
             Object::Cluster | Object::Network | Object::Node | Object::User => None,
         }
@@ -158,10 +158,10 @@ impl Entries {
     #[rustfmt::skip]
     fn add_command(&mut self, state: &State, op: &Op) {
         use Object::{Cluster, Config, Network, Node, Secret, Service, User};
-        let cluster_id = state.cluster().map_or("", |it| &it.id);
+        let cluster_id = state.cluster().map_or("", |cluster| &cluster.id);
         let is_from_api = self.is_from_api;
         let mut change = |action, object, id: &str| _ = self.change(state, action, object, id);
-        macro_rules! id { ($object:expr) => { $object.as_ref().map_or("", |it| &it.id) } }
+        macro_rules! id { ($object:expr) => { $object.as_ref().map_or("", |network| &network.id) } }
         match op {
             Op::UpdateCluster(_) => change("swarm.update", Cluster, cluster_id),
             Op::CreateSecret(op) => self.add_new_secret(state, op.secret.as_ref()),
@@ -200,7 +200,7 @@ impl Entries {
             Op::SetSecretRollout(_) => self.add_setting("SecretRollout"),
             Op::SetNativeLimit(_) => self.add_setting("NativeTasks"),
             // The request that delivers an unlock key has its own record.
-            Op::AcknowledgeKeyChange(_) if state.cluster().is_some_and(|it| unlock_key::is_on(it)) => {}
+            Op::AcknowledgeKeyChange(_) if state.cluster().is_some_and(|cluster| unlock_key::is_on(cluster)) => {}
             Op::AcknowledgeKeyChange(_) => _ = self.add("autolock.dismiss"),
             Op::SetUnsavedValues(op) if is_from_api => self.nodes(state, "node.approve", &op.node_ids),
             Op::SetUnsavedValues(_) | Op::EndTrials(_) | Op::RecordImageChecks(_) => {}
@@ -209,7 +209,7 @@ impl Entries {
             Op::RetireNetworkKeys(_) => _ = self.add("network.rotate_keys"),
             Op::RotateNetworkKeys(_) if is_from_api => _ = self.add("network.rotate_keys"),
             Op::AttachContainer(op) => {
-                let network_id = op.network.as_ref().map_or("", |it| &it.target);
+                let network_id = op.network.as_ref().map_or("", |network| &network.target);
                 let fields = self.about(state, "network.attach", Network, network_id);
                 Node.name(state, &op.node_id, fields).text("container_id", &op.container_id);
             }
@@ -245,10 +245,10 @@ impl Entries {
             }
             Op::SetIdentityAuthority(op) => {
                 let (old, Some(new)) = (state.identity_authority(), &op.authority) else { return };
-                describe_authority(self.add("identity.update"), old.map(|it| &**it), new);
+                describe_authority(self.add("identity.update"), old.map(|ca| &**ca), new);
             }
             Op::RenewIdentities(op) => _ = self.about(state, "identity.renew", Service, &op.service_id),
-            Op::NoteIdentities(op) => op.services.iter().for_each(|it| self.add_issued_identities(state, it)),
+            Op::NoteIdentities(op) => op.services.iter().for_each(|identities| self.add_issued_identities(state, identities)),
             Op::NoteAccess(op) => op.notes.iter().for_each(|note| self.add_note(note)),
             Op::StartAudit(op) => self.add_start(state, &op.origin, None),
             Op::RotateAuditKeys(op) => self.add_start(state, &op.origin, Some("rotation")),
@@ -404,7 +404,9 @@ impl Entries {
             self.about(state, "certificate.revoke", Object::Node, &op.node_id);
         }
         for serial in &op.serials {
-            let node_id = state.certificate(serial).map_or("", |it| &it.node_id);
+            let node_id = state
+                .certificate(serial)
+                .map_or("", |record| &record.node_id);
             let fields = self.about(state, "certificate.revoke", Object::Node, node_id);
             fields.serial(serial);
         }
@@ -421,12 +423,12 @@ impl Entries {
         let Some(new) = new else { return };
         let old = state
             .confinement(&new.stack)
-            .map_or(&[][..], |it| &it.grants);
+            .map_or(&[][..], |stack| &stack.grants);
         let only_in = |these: &[StackGrant], others: &[StackGrant]| -> Vec<String> {
             let grants = these.iter().filter(|grant| !others.contains(grant));
-            let kind = |it: &StackGrant| details::word(it.kind().as_str_name());
+            let kind = |grant: &StackGrant| details::word(grant.kind().as_str_name());
             grants
-                .map(|it| format!("{}={}", kind(it), it.value))
+                .map(|grant| format!("{}={}", kind(grant), grant.value))
                 .collect()
         };
         let fields = self.add("stack.confine").text("stack", &new.stack);
@@ -463,7 +465,9 @@ impl Entry {
             return;
         };
         let (kind, fields) = (object.keys().0, &mut self.fields);
-        let change = changes.iter().find(|it| it.kind() == kind && it.id() == id);
+        let change = changes
+            .iter()
+            .find(|change| change.kind() == kind && change.id() == id);
         match change {
             Some(Change::Cluster {
                 old: Some(old),
@@ -485,7 +489,7 @@ impl Entry {
                 old,
                 new: Some(new),
             }) => {
-                let had_origin = old.as_ref().is_some_and(|it| it.origin.is_some());
+                let had_origin = old.as_ref().is_some_and(|secret| secret.origin.is_some());
                 match &new.origin {
                     Some(origin) => describe_origin(fields, origin),
                     None if had_origin => _ = fields.text("driver", "none"),

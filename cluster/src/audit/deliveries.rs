@@ -71,7 +71,9 @@ impl Entries {
             return;
         }
         let tasks = state.tasks_with(PayloadId::secret(&new.id));
-        let nodes = tasks.filter(|it| is_sent(it)).map(|it| it.node_id.as_str());
+        let nodes = tasks
+            .filter(|task| is_sent(task))
+            .map(|task| task.node_id.as_str());
         for node_id in nodes.collect::<BTreeSet<_>>() {
             self.add_delivery(state, "secret.send", &new.id, version, node_id);
         }

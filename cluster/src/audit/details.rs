@@ -30,7 +30,7 @@ impl Settings {
         let value = Some(value.to_string());
         self.each(
             name,
-            value.filter(|it| !["", "0", "false"].contains(&it.as_str())),
+            value.filter(|text| !["", "0", "false"].contains(&text.as_str())),
         )
     }
 
@@ -40,7 +40,7 @@ impl Settings {
         name: &str,
         values: impl IntoIterator<Item: Display>,
     ) -> &mut Settings {
-        self.keys(name, values.into_iter().map(|it| (it, "")))
+        self.keys(name, values.into_iter().map(|item| (item, "")))
     }
 
     /// Adds a setting for each key, without recording its value. If the value changes, the key
@@ -62,11 +62,11 @@ impl Settings {
     ) -> &mut Settings {
         self.each(
             name,
-            span.map(|it| match it.nanos {
-                0 => format!("{}s", it.seconds),
+            span.map(|span| match span.nanos {
+                0 => format!("{}s", span.seconds),
                 nanos => format!(
                     "{}ns",
-                    i128::from(it.seconds) * 1_000_000_000 + i128::from(nanos)
+                    i128::from(span.seconds) * 1_000_000_000 + i128::from(nanos)
                 ),
             }),
         )
@@ -107,21 +107,21 @@ pub(super) fn of_command(state: &State, op: &Op) -> Fields {
     });
     match op {
         Op::UpdateCluster(op) => both!(cluster, state.cluster(), &op.cluster),
-        Op::CreateService(op) => both!(service, None, &effective(op.service.as_ref().and_then(|it| it.spec.as_ref()))),
-        Op::UpdateService(op) if !op.rollback => both!(service, state.service(&op.service_id).and_then(|it| it.spec.as_ref()), &effective(op.spec.as_ref())),
+        Op::CreateService(op) => both!(service, None, &effective(op.service.as_ref().and_then(|service| service.spec.as_ref()))),
+        Op::UpdateService(op) if !op.rollback => both!(service, state.service(&op.service_id).and_then(|service| service.spec.as_ref()), &effective(op.spec.as_ref())),
         Op::UpdateService(op) => if let Some(stored) = state.service(&op.service_id) {
             both!(service, &stored.spec, &stored.previous_spec);
         },
-        Op::CreateNetwork(op) => both!(network, None, op.network.as_ref().and_then(|it| it.spec.as_ref())),
-        Op::CreateSecret(op) => both!(origin, None, op.secret.as_ref().and_then(|it| it.origin.as_ref())),
+        Op::CreateNetwork(op) => both!(network, None, op.network.as_ref().and_then(|network| network.spec.as_ref())),
+        Op::CreateSecret(op) => both!(origin, None, op.secret.as_ref().and_then(|secret| secret.origin.as_ref())),
         Op::UpdateSecret(op) => {
-            both!(origin, None, op.origin_change.as_ref().and_then(|it| it.origin.as_ref()));
-            both!(labels, state.secret(&op.secret_id).and_then(|it| it.spec.as_ref()).map(|it| it.annotations.as_ref()), op.spec.as_ref().map(|it| it.annotations.as_ref()));
+            both!(origin, None, op.origin_change.as_ref().and_then(|change| change.origin.as_ref()));
+            both!(labels, state.secret(&op.secret_id).and_then(|secret| secret.spec.as_ref()).map(|spec| spec.annotations.as_ref()), op.spec.as_ref().map(|spec| spec.annotations.as_ref()));
         }
-        Op::UpdateConfig(op) => both!(labels, state.config(&op.config_id).and_then(|it| it.spec.as_ref()).map(|it| it.annotations.as_ref()), op.spec.as_ref().map(|it| it.annotations.as_ref())),
-        Op::SetSource(op) => both!(source, op.source.as_ref().and_then(|it| state.source(&it.name)), &op.source),
+        Op::UpdateConfig(op) => both!(labels, state.config(&op.config_id).and_then(|config| config.spec.as_ref()).map(|spec| spec.annotations.as_ref()), op.spec.as_ref().map(|spec| spec.annotations.as_ref())),
+        Op::SetSource(op) => both!(source, op.source.as_ref().and_then(|source| state.source(&source.name)), &op.source),
         Op::SetIdentityAuthority(op) => both!(identities, state.identity_authority(), &op.authority),
-        Op::UpdateNode(op) => both!(node, state.node(&op.node_id).and_then(|it| it.spec.as_ref()), &op.spec),
+        Op::UpdateNode(op) => both!(node, state.node(&op.node_id).and_then(|node| node.spec.as_ref()), &op.spec),
         Op::RemoveNode(op) => _ = new.set("force", op.force),
         Op::RevokeCertificates(op) => _ = new.set("reason", &op.reason).set("force", op.force),
         Op::ApproveReturn(op) => _ = new.set("key", hex::encode(&op.public_key_digest)),
@@ -167,7 +167,7 @@ fn difference(old: &Settings, new: &Settings) -> Fields {
     let mut fields = Fields::default();
     for (key, these, others) in [("before", old, new), ("after", new, old)] {
         let others = BTreeSet::from_iter(&others.0);
-        let only = these.0.iter().filter(|it| !others.contains(it));
+        let only = these.0.iter().filter(|pair| !others.contains(pair));
         let only = only.map(|(text, _)| text);
         fields.list(key, &Vec::from_iter(only));
     }
@@ -187,27 +187,29 @@ fn cluster(to: &mut Settings, cluster: &Cluster) {
             to.set("compromised", rotation.compromised)
                 .set("pace", rotation.pace);
             to.set("laggards", word(rotation.laggards().as_str_name()));
-            to.each("deadline", rotation.deadline.map(|it| it.seconds));
+            to.each("deadline", rotation.deadline.map(|at| at.seconds));
         }
     }
     let Some(spec) = &cluster.spec else { return };
     labels(to, spec.annotations.as_ref());
     to.each(
         "autolock",
-        spec.encryption_config.map(|it| it.auto_lock_managers),
+        spec.encryption_config
+            .map(|config| config.auto_lock_managers),
     );
     to.each(
         "task-history-limit",
-        spec.orchestration.map(|it| it.task_history_retention_limit),
+        spec.orchestration
+            .map(|config| config.task_history_retention_limit),
     );
     to.each(
         "snapshot-interval",
-        spec.raft.map(|it| it.snapshot_interval),
+        spec.raft.map(|config| config.snapshot_interval),
     );
     to.each("max-snapshots", spec.raft.map(|it| it.keep_old_snapshots));
     to.span(
         "dispatcher-heartbeat",
-        spec.dispatcher.and_then(|it| it.heartbeat_period),
+        spec.dispatcher.and_then(|config| config.heartbeat_period),
     );
     for driver in spec.task_defaults.iter().flat_map(|it| &it.log_driver) {
         to.set("log-driver", &driver.name)
@@ -219,11 +221,11 @@ fn cluster(to: &mut Settings, cluster: &Cluster) {
             REVOCATION_LEVEL.. => ExternalCa::masked_url,
             _ => url_without_credentials,
         };
-        let urls = ca.external_cas.iter().map(|it| mask(&it.url));
+        let urls = ca.external_cas.iter().map(|ca| mask(&ca.url));
         // A query can hold a token.
         to.each(
             "external-ca",
-            urls.filter_map(|it| Some(it.split('?').next()?.to_owned())),
+            urls.filter_map(|url| Some(url.split('?').next()?.to_owned())),
         );
     }
 }
@@ -233,8 +235,8 @@ fn network(to: &mut Settings, spec: &NetworkSpec) {
         to.set("driver", &driver.name)
             .each("opt", driver.options.keys());
     }
-    let configs = spec.ipam.iter().flat_map(|it| &it.configs);
-    to.each("subnet", configs.map(|it| &it.subnet));
+    let configs = spec.ipam.iter().flat_map(|options| &options.configs);
+    to.each("subnet", configs.map(|ipam| &ipam.subnet));
     to.set("attachable", spec.attachable)
         .set("internal", spec.internal)
         .set("ingress", spec.ingress);

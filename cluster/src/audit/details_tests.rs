@@ -73,16 +73,16 @@ fn changes(state: &State) -> Vec<Op> {
         op!(UpdateService, service_id: "svc1", spec: spec)
     };
     let container = |edit: &dyn Fn(&mut ContainerSpec)| {
-        service(&|it| edit(it.task.as_mut().unwrap().container.as_mut().unwrap()))
+        service(&|spec| edit(spec.task.as_mut().unwrap().container.as_mut().unwrap()))
     };
     let version = |change: Change, safe: bool| {
         let change = VersionChange { object_id: "s1".into(), change: Some(change), safe, ..VersionChange::default() };
         op!(ChangeVersions, changes: [change], digest_key: [1; 32])
     };
     let mut ops = vec![
-        node(&|it| it.set_availability(Availability::Drain)),
-        node(&|it| it.set_availability(Availability::Pause)),
-        node(&|it| it.set_desired_role(NodeRole::Manager)),
+        node(&|spec| spec.set_availability(Availability::Drain)),
+        node(&|spec| spec.set_availability(Availability::Pause)),
+        node(&|spec| spec.set_desired_role(NodeRole::Manager)),
         op!(UpdateService, service_id: "svc1", rollback: true),
         op!(RemoveService, service_id: "svc1"),
         op!(RemoveSecret, secret_id: "s1"),
@@ -112,16 +112,16 @@ fn changes(state: &State) -> Vec<Op> {
         op!(DismissExposure),
         op!(AcknowledgeKeyChange),
     ];
-    ops.extend([Cause::ForceNewCluster, Cause::Copy].map(|it| op!(SetRecovery, cause: it as i32)));
-    ops.extend([Step::Confirm, Step::Freeze, Step::Cancel, Step::ForceCancel].map(|it| op!(GiveBack, step: it)));
+    ops.extend([Cause::ForceNewCluster, Cause::Copy].map(|other| op!(SetRecovery, cause: other as i32)));
+    ops.extend([Step::Confirm, Step::Freeze, Step::Cancel, Step::ForceCancel].map(|other| op!(GiveBack, step: other)));
     for (is_on, number, name) in [(false, 1u8, "a"), (true, 2, "b")] {
         let names = || vec![name.to_owned()];
         let labels = || BTreeMap::from([(name.to_owned(), "MARKER".to_owned())]);
-        let annotations = || with(|it: &mut Annotations| it.labels = labels());
-        let task = |edit: &dyn Fn(&mut TaskSpec)| service(&|it| edit(it.task.as_mut().unwrap()));
-        let driver = || with(|it: &mut Driver| it.options = labels());
+        let annotations = || with(|annotations: &mut Annotations| annotations.labels = labels());
+        let task = |edit: &dyn Fn(&mut TaskSpec)| service(&|spec| edit(spec.task.as_mut().unwrap()));
+        let driver = || with(|driver: &mut Driver| driver.options = labels());
         let network = |edit: &dyn Fn(&mut NetworkSpec)| {
-            op!(CreateNetwork, network: with(|it: &mut Network| it.spec = Some(with(edit))))
+            op!(CreateNetwork, network: with(|network: &mut Network| network.spec = Some(with(edit))))
         };
         let token = |edit: &dyn Fn(&mut LimitedToken)| op!(CreateJoinToken, token: with(edit));
         let peers = |edit: &dyn Fn(&mut PeerUnlockPolicy)| op!(SetPeerUnlock, policy: with(edit));
@@ -129,47 +129,47 @@ fn changes(state: &State) -> Vec<Op> {
         let identities = |edit: &dyn Fn(&mut IdentityAuthority)| op!(SetIdentityAuthority, authority: with(edit));
         let Op::CreateSecret(imported) = create_secret(name, "imported", b"x") else { unreachable!() };
         ops.extend([
-            cluster(&|it| it.encryption_config = Some(EncryptionConfig { auto_lock_managers: is_on })),
-            cluster(&|it| it.orchestration.get_or_insert_default().task_history_retention_limit = number.into()),
-            cluster(&|it| it.raft.get_or_insert_default().snapshot_interval = number.into()),
-            cluster(&|it| it.dispatcher.get_or_insert_default().heartbeat_period = seconds(number.into())),
-            cluster(&|it| it.ca_config.get_or_insert_default().node_cert_expiry = seconds(3600 * i64::from(number))),
-            cluster(&|it| it.ca_config.get_or_insert_default().external_cas = vec![with(|ca: &mut ExternalCa| ca.url = format!("https://u:MARKER@{name}/?MARKER"))]),
-            node(&|it| it.annotations.get_or_insert_default().labels = labels()),
-            node(&|it| it.annotations.get_or_insert_default().name = name.into()),
-            service(&|it| it.mode = Some(service_spec::Mode::Replicated(ReplicatedService { replicas: 7 * u64::from(number) }))),
-            service(&|it| it.endpoint.get_or_insert_default().ports = vec![with(|port: &mut PortConfig| port.target_port = number.into())]),
-            container(&|it| it.image = name.into()),
-            container(&|it| it.user = name.into()),
-            container(&|it| it.capability_add = names()),
-            container(&|it| it.secrets[0].secret_name = name.into()),
-            container(&|it| it.configs[0].config_name = name.into()),
-            container(&|it| it.mounts = vec![with(|mount: &mut Mount| mount.readonly = is_on)]),
-            container(&|it| it.mounts = vec![with(|mount: &mut Mount| mount.volume_options.get_or_insert_default().driver_config = Some(driver()))]),
-            container(&|it| it.env = [&format!("{name}=MARKER"), "MARKER", "MARKER==\"\n", "pg://u:MARKER@db?ssl=on"].map(str::to_owned).into()),
-            container(&|it| it.labels = labels()),
-            container(&|it| it.secrets[0].file.get_or_insert_default().uid = name.into()),
-            container(&|it| it.capability_drop = names()),
-            container(&|it| it.groups = names()),
-            container(&|it| it.hosts = names()),
-            container(&|it| it.hostname = name.into()),
-            container(&|it| it.init = Some(is_on)),
-            container(&|it| it.pids_limit = number.into()),
-            container(&|it| it.sysctls = BTreeMap::from([("net.core.somaxconn".into(), number.to_string())])),
-            container(&|it| it.dns_config.get_or_insert_default().nameservers = names()),
-            container(&|it| it.privileges.get_or_insert_default().seccomp.get_or_insert_default().mode = number.into()),
-            container(&|it| it.healthcheck = Some(with(|check: &mut HealthConfig| (check.test, check.retries) = (vec!["MARKER".into()], number.into())))),
-            container(&|it| it.stop_grace_period = Some(Duration { seconds: 1, nanos: number.into() })),
-            task(&|it| it.placement.get_or_insert_default().constraints = vec![format!("node.hostname=={name}")]),
-            task(&|it| it.resources.get_or_insert_default().limits.get_or_insert_default().memory_bytes = i64::from(number) << 30),
-            task(&|it| it.restart.get_or_insert_default().max_attempts = number.into()),
-            task(&|it| it.log_driver = Some(driver())),
-            service(&|it| it.update.get_or_insert_default().parallelism = number.into()),
-            service(&|it| it.rollback.get_or_insert_default().parallelism = number.into()),
-            service(&|it| it.annotations.as_mut().unwrap().labels = labels()),
-            cluster(&|it| it.annotations.get_or_insert_default().labels = labels()),
-            op!(UpdateSecret, secret_id: "s1", spec: with(|it: &mut SecretSpec| it.annotations = Some(annotations()))),
-            op!(UpdateConfig as UpdateConfigObject, config_id: "c1", spec: with(|it: &mut ConfigSpec| it.annotations = Some(annotations()))),
+            cluster(&|spec| spec.encryption_config = Some(EncryptionConfig { auto_lock_managers: is_on })),
+            cluster(&|spec| spec.orchestration.get_or_insert_default().task_history_retention_limit = number.into()),
+            cluster(&|spec| spec.raft.get_or_insert_default().snapshot_interval = number.into()),
+            cluster(&|spec| spec.dispatcher.get_or_insert_default().heartbeat_period = seconds(number.into())),
+            cluster(&|spec| spec.ca_config.get_or_insert_default().node_cert_expiry = seconds(3600 * i64::from(number))),
+            cluster(&|spec| spec.ca_config.get_or_insert_default().external_cas = vec![with(|ca: &mut ExternalCa| ca.url = format!("https://u:MARKER@{name}/?MARKER"))]),
+            node(&|spec| spec.annotations.get_or_insert_default().labels = labels()),
+            node(&|spec| spec.annotations.get_or_insert_default().name = name.into()),
+            service(&|spec| spec.mode = Some(service_spec::Mode::Replicated(ReplicatedService { replicas: 7 * u64::from(number) }))),
+            service(&|spec| spec.endpoint.get_or_insert_default().ports = vec![with(|port: &mut PortConfig| port.target_port = number.into())]),
+            container(&|container| container.image = name.into()),
+            container(&|container| container.user = name.into()),
+            container(&|container| container.capability_add = names()),
+            container(&|container| container.secrets[0].secret_name = name.into()),
+            container(&|container| container.configs[0].config_name = name.into()),
+            container(&|container| container.mounts = vec![with(|mount: &mut Mount| mount.readonly = is_on)]),
+            container(&|container| container.mounts = vec![with(|mount: &mut Mount| mount.volume_options.get_or_insert_default().driver_config = Some(driver()))]),
+            container(&|container| container.env = [&format!("{name}=MARKER"), "MARKER", "MARKER==\"\n", "pg://u:MARKER@db?ssl=on"].map(str::to_owned).into()),
+            container(&|container| container.labels = labels()),
+            container(&|container| container.secrets[0].file.get_or_insert_default().uid = name.into()),
+            container(&|container| container.capability_drop = names()),
+            container(&|container| container.groups = names()),
+            container(&|container| container.hosts = names()),
+            container(&|container| container.hostname = name.into()),
+            container(&|container| container.init = Some(is_on)),
+            container(&|container| container.pids_limit = number.into()),
+            container(&|container| container.sysctls = BTreeMap::from([("net.core.somaxconn".into(), number.to_string())])),
+            container(&|container| container.dns_config.get_or_insert_default().nameservers = names()),
+            container(&|container| container.privileges.get_or_insert_default().seccomp.get_or_insert_default().mode = number.into()),
+            container(&|container| container.healthcheck = Some(with(|check: &mut HealthConfig| (check.test, check.retries) = (vec!["MARKER".into()], number.into())))),
+            container(&|container| container.stop_grace_period = Some(Duration { seconds: 1, nanos: number.into() })),
+            task(&|spec| spec.placement.get_or_insert_default().constraints = vec![format!("node.hostname=={name}")]),
+            task(&|spec| spec.resources.get_or_insert_default().limits.get_or_insert_default().memory_bytes = i64::from(number) << 30),
+            task(&|spec| spec.restart.get_or_insert_default().max_attempts = number.into()),
+            task(&|spec| spec.log_driver = Some(driver())),
+            service(&|spec| spec.update.get_or_insert_default().parallelism = number.into()),
+            service(&|spec| spec.rollback.get_or_insert_default().parallelism = number.into()),
+            service(&|spec| spec.annotations.as_mut().unwrap().labels = labels()),
+            cluster(&|spec| spec.annotations.get_or_insert_default().labels = labels()),
+            op!(UpdateSecret, secret_id: "s1", spec: with(|spec: &mut SecretSpec| spec.annotations = Some(annotations()))),
+            op!(UpdateConfig as UpdateConfigObject, config_id: "c1", spec: with(|spec: &mut ConfigSpec| spec.annotations = Some(annotations()))),
             create_service(name, service_spec(name, &[], &[])),
             create_secret(name, name, b"x"),
             create_config(name, name, b"x"),
@@ -177,24 +177,24 @@ fn changes(state: &State) -> Vec<Op> {
             op!(ImportSecrets, created: Vec::from_iter(imported.secret)),
             version(Change::Data(b"MARKER".to_vec()), is_on),
             version(Change::Keep(number.into()), false),
-            version(Change::Supplied(with(|it: &mut SuppliedData| it.force = is_on)), false),
-            network(&|it| (it.attachable, it.internal) = (is_on, !is_on)),
-            network(&|it| it.driver_config.get_or_insert_default().options = labels()),
-            token(&|it| it.uses = number.into()),
-            token(&|it| it.cidrs = names()),
-            peers(&|it| it.per_day = number.into()),
-            peers(&|it| it.cidrs = names()),
-            peers(&|it| it.max_absence = seconds(number.into())),
-            source(&|it| it.refresh_secs = number.into()),
-            source(&|it| it.vault.get_or_insert_default().role = name.into()),
-            source(&|it| it.grants = vec![with(|grant: &mut SourceGrant| grant.stack = name.into())]),
-            identities(&|it| it.lifetime_secs = number.into()),
-            identities(&|it| it.dns_suffixes = names()),
+            version(Change::Supplied(with(|data: &mut SuppliedData| data.force = is_on)), false),
+            network(&|spec| (spec.attachable, spec.internal) = (is_on, !is_on)),
+            network(&|spec| spec.driver_config.get_or_insert_default().options = labels()),
+            token(&|token| token.uses = number.into()),
+            token(&|token| token.cidrs = names()),
+            peers(&|policy| policy.per_day = number.into()),
+            peers(&|policy| policy.cidrs = names()),
+            peers(&|policy| policy.max_absence = seconds(number.into())),
+            source(&|source| source.refresh_secs = number.into()),
+            source(&|source| source.vault.get_or_insert_default().role = name.into()),
+            source(&|source| source.grants = vec![with(|grant: &mut SourceGrant| grant.stack = name.into())]),
+            identities(&|ca| ca.lifetime_secs = number.into()),
+            identities(&|ca| ca.dns_suffixes = names()),
             op!(RemoveNode, node_id: "w1", force: is_on),
             op!(RemoveNetwork, network_id: name),
             op!(RemoveSource, name: name),
             op!(PurgeSecret, name: name),
-            op!(SetSecretKeys, keys: with(|it: &mut SecretKeys| it.sealing_keys = vec![with(|key: &mut SealingKey| key.public_key = name.into())])),
+            op!(SetSecretKeys, keys: with(|keys: &mut SecretKeys| keys.sealing_keys = vec![with(|key: &mut SealingKey| key.public_key = name.into())])),
             op!(StoreCertificate, node_id: "w1", certificate: certificate(IssuanceState::Issued, number)),
             op!(RevokeCertificates, node_id: "w1", reason: name),
             op!(RevokeJoinToken, token_id: name),
@@ -208,16 +208,16 @@ fn changes(state: &State) -> Vec<Op> {
             op!(SetNativeLimit, limit: number),
             op!(SetNetworkMtu, mtu: number),
             op!(NoteUnlockShares, shares: 3u32, threshold: number),
-            op!(CreateUser, user: with(|it: &mut User| it.stacks = names())),
+            op!(CreateUser, user: with(|user: &mut User| user.stacks = names())),
             op!(UpdateUser, user_id: "u1", stacks: names()),
             op!(RemoveUser, user_id: name),
             op!(IssueUserCertificate, user_id: "u1", certificate: UserCertificate::default(), host: name),
             op!(RevokeUserCertificates, user_id: "u1", serial: [number]),
-            op!(ConfineStack, confinement: with(|it: &mut Confinement| it.add(StackGrant::parse("network", name).unwrap()))),
+            op!(ConfineStack, confinement: with(|stack: &mut Confinement| stack.add(StackGrant::parse("network", name).unwrap()))),
             op!(ReleaseStack, stack: name),
-            op!(SetUsePolicy, object_id: "s1", policy: with(|it: &mut UsePolicy| it.stacks = names())),
-            op!(NoteAccess, notes: [with(|it: &mut AccessNote| it.request = name.into())]),
-            op!(NoteIdentities, services: [with(|it: &mut IssuedIdentities| it.serials = names())]),
+            op!(SetUsePolicy, object_id: "s1", policy: with(|policy: &mut UsePolicy| policy.stacks = names())),
+            op!(NoteAccess, notes: [with(|note: &mut AccessNote| note.request = name.into())]),
+            op!(NoteIdentities, services: [with(|identities: &mut IssuedIdentities| identities.serials = names())]),
             op!(StartAudit, origin: name),
             op!(RotateAuditKeys as StartAudit, origin: name),
             op!(RetireKeys, compromised: is_on),
@@ -229,7 +229,7 @@ fn changes(state: &State) -> Vec<Op> {
 /// Returns a command's records. A command whose conditions the fixture doesn't meet is described
 /// without being applied, which can only give fewer details.
 fn records(state: &State, op: &Op) -> String {
-    let actor = with(|it: &mut Actor| it.client = Some(Box::default()));
+    let actor = with(|actor: &mut Actor| actor.client = Some(Box::default()));
     let mut state = state.clone();
     let entries = Entries::describe(&state, &actor, op).unwrap();
     let applied = state
@@ -237,7 +237,7 @@ fn records(state: &State, op: &Op) -> String {
         .apply(Command::new(actor, at(1000), op.clone()));
     let runs = applied.map_or_else(
         |_| entries.commit(&mut state, &[], &at(1000)),
-        |it| it.audit,
+        |applied| applied.audit,
     );
     runs.into_iter().map(|run| run.lines).collect()
 }
@@ -295,16 +295,16 @@ fn a_record_names_only_the_variables_that_changed() {
 fn a_confined_service_is_described_as_it_is_stored() {
     let mut state = fixture(AUDIT_DETAILS_LEVEL);
     let rule = StackGrant::parse("constraint", "node.role==worker").unwrap();
-    let confinement = with(|it: &mut Confinement| {
-        it.stack = "shop".into();
-        it.add(rule);
+    let confinement = with(|stack: &mut Confinement| {
+        stack.stack = "shop".into();
+        stack.add(rule);
     });
     run(&mut state, op!(ConfineStack, confinement: confinement)).unwrap();
     let mut spec = service_spec("shop_web", &[], &[]);
     let task = spec.task.as_mut().unwrap();
     task.container.as_mut().unwrap().image = "nginx".into();
-    task.networks = vec![with(|it: &mut NetworkAttachmentConfig| {
-        it.target = "none".into()
+    task.networks = vec![with(|network: &mut NetworkAttachmentConfig| {
+        network.target = "none".into()
     })];
     let create = create_service("shop_web", spec.clone());
     let created = records(&state, &create);

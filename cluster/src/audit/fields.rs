@@ -15,64 +15,64 @@ macro_rules! compare {
 
 pub(super) fn of_service(old: &ServiceSpec, new: &ServiceSpec) -> Vec<&'static str> {
     let mut names = Vec::new();
-    compare!(names, old, new, |it| {
-        "Labels" => it.annotations.as_ref().map(|it| &it.labels),
-        "Mode" => &it.mode,
-        "UpdateConfig" => &it.update,
-        "RollbackConfig" => &it.rollback,
-        "EndpointSpec" => &it.endpoint,
+    compare!(names, old, new, |object| {
+        "Labels" => object.annotations.as_ref().map(|annotations| &annotations.labels),
+        "Mode" => &object.mode,
+        "UpdateConfig" => &object.update,
+        "RollbackConfig" => &object.rollback,
+        "EndpointSpec" => &object.endpoint,
     });
-    compare!(names, old.task(), new.task(), |it| {
-        "Resources" => &it.resources,
-        "RestartPolicy" => &it.restart,
-        "Placement" => &it.placement,
-        "LogDriver" => &it.log_driver,
-        "Networks" => &it.networks,
-        "ForceUpdate" => it.force_update,
+    compare!(names, old.task(), new.task(), |object| {
+        "Resources" => &object.resources,
+        "RestartPolicy" => &object.restart,
+        "Placement" => &object.placement,
+        "LogDriver" => &object.log_driver,
+        "Networks" => &object.networks,
+        "ForceUpdate" => object.force_update,
     });
     let (old, new) = (old.task().container(), new.task().container());
     // Registry credentials aren't compared, because their handles differ between managers.
-    compare!(names, old, new, |it| {
-        "Image" => &it.image,
-        "ContainerLabels" => &it.labels,
-        "Command" => &it.command,
-        "Args" => &it.args,
-        "Env" => &it.env,
-        "Dir" => &it.dir,
-        "User" => &it.user,
-        "Groups" => &it.groups,
-        "Mounts" => &it.mounts,
-        "Secrets" => &it.secrets,
-        "Configs" => &it.configs,
-        "Privileges" => &it.privileges,
-        "CapabilityAdd" => &it.capability_add,
-        "CapabilityDrop" => &it.capability_drop,
-        "Sysctls" => &it.sysctls,
-        "Ulimits" => &it.ulimits,
-        "PidsLimit" => it.pids_limit,
-        "OomScoreAdj" => it.oom_score_adj,
-        "Isolation" => it.isolation,
-        "Hostname" => &it.hostname,
-        "Hosts" => &it.hosts,
-        "DNSConfig" => &it.dns_config,
-        "Healthcheck" => &it.healthcheck,
-        "StopSignal" => &it.stop_signal,
-        "StopGracePeriod" => it.stop_grace_period,
-        "TTY" => it.tty,
-        "OpenStdin" => it.open_stdin,
-        "ReadOnly" => it.read_only,
-        "Init" => it.init,
+    compare!(names, old, new, |object| {
+        "Image" => &object.image,
+        "ContainerLabels" => &object.labels,
+        "Command" => &object.command,
+        "Args" => &object.args,
+        "Env" => &object.env,
+        "Dir" => &object.dir,
+        "User" => &object.user,
+        "Groups" => &object.groups,
+        "Mounts" => &object.mounts,
+        "Secrets" => &object.secrets,
+        "Configs" => &object.configs,
+        "Privileges" => &object.privileges,
+        "CapabilityAdd" => &object.capability_add,
+        "CapabilityDrop" => &object.capability_drop,
+        "Sysctls" => &object.sysctls,
+        "Ulimits" => &object.ulimits,
+        "PidsLimit" => object.pids_limit,
+        "OomScoreAdj" => object.oom_score_adj,
+        "Isolation" => object.isolation,
+        "Hostname" => &object.hostname,
+        "Hosts" => &object.hosts,
+        "DNSConfig" => &object.dns_config,
+        "Healthcheck" => &object.healthcheck,
+        "StopSignal" => &object.stop_signal,
+        "StopGracePeriod" => object.stop_grace_period,
+        "TTY" => object.tty,
+        "OpenStdin" => object.open_stdin,
+        "ReadOnly" => object.read_only,
+        "Init" => object.init,
     });
     names
 }
 
 pub(super) fn of_node(old: &Node, new: &Node) -> Vec<&'static str> {
     let mut names = Vec::new();
-    compare!(names, old.spec(), new.spec(), |it| {
-        "Name" => &it.annotations().name,
-        "Labels" => &it.annotations().labels,
-        "Role" => it.desired_role,
-        "Availability" => it.availability,
+    compare!(names, old.spec(), new.spec(), |object| {
+        "Name" => &object.annotations().name,
+        "Labels" => &object.annotations().labels,
+        "Role" => object.desired_role,
+        "Availability" => object.availability,
     });
     if old.role != new.role {
         names.push("CertificateRole");
@@ -82,27 +82,27 @@ pub(super) fn of_node(old: &Node, new: &Node) -> Vec<&'static str> {
 
 pub(super) fn of_cluster(old: &Cluster, new: &Cluster) -> Vec<&'static str> {
     let mut names = Vec::new();
-    compare!(names, old.spec.as_ref(), new.spec.as_ref(), |it| {
-        "Labels" => it.map(|it| &it.annotations),
-        "Orchestration" => it.map(|it| &it.orchestration),
-        "Raft" => it.map(|it| &it.raft),
-        "Dispatcher" => it.map(|it| &it.dispatcher),
-        "CAConfig" => it.map(|it| &it.ca_config),
-        "TaskDefaults" => it.map(|it| &it.task_defaults),
-        "EncryptionConfig" => it.map(|it| &it.encryption_config),
+    compare!(names, old.spec.as_ref(), new.spec.as_ref(), |object| {
+        "Labels" => object.map(|spec| &spec.annotations),
+        "Orchestration" => object.map(|spec| &spec.orchestration),
+        "Raft" => object.map(|spec| &spec.raft),
+        "Dispatcher" => object.map(|spec| &spec.dispatcher),
+        "CAConfig" => object.map(|spec| &spec.ca_config),
+        "TaskDefaults" => object.map(|spec| &spec.task_defaults),
+        "EncryptionConfig" => object.map(|spec| &spec.encryption_config),
     });
-    compare!(names, old.root_ca.as_ref(), new.root_ca.as_ref(), |it| {
-        "RootCA" => it.map(|it| &it.ca_cert),
-        "RootRotation" => it.map(|it| &it.root_rotation),
-        "WorkerToken" => it.and_then(|it| it.join_tokens.as_ref()).map(|it| &it.worker),
-        "ManagerToken" => it.and_then(|it| it.join_tokens.as_ref()).map(|it| &it.manager),
+    compare!(names, old.root_ca.as_ref(), new.root_ca.as_ref(), |object| {
+        "RootCA" => object.map(|root| &root.ca_cert),
+        "RootRotation" => object.map(|root| &root.root_rotation),
+        "WorkerToken" => object.and_then(|root| root.join_tokens.as_ref()).map(|tokens| &tokens.worker),
+        "ManagerToken" => object.and_then(|root| root.join_tokens.as_ref()).map(|tokens| &tokens.manager),
     });
-    compare!(names, old, new, |it| {
-        "UnlockKey" => it.unlock_key.as_ref().map(|it| it.epoch),
-        "Issuers" => (&it.signing_way, &it.past_issuers),
-        "PastRoots" => &it.past_roots,
-        "FeatureLevel" => it.feature_level,
-        "Incarnation" => it.incarnation,
+    compare!(names, old, new, |object| {
+        "UnlockKey" => object.unlock_key.as_ref().map(|record| record.epoch),
+        "Issuers" => (&object.signing_way, &object.past_issuers),
+        "PastRoots" => &object.past_roots,
+        "FeatureLevel" => object.feature_level,
+        "Incarnation" => object.incarnation,
     });
     names
 }

@@ -192,7 +192,8 @@ impl State {
     /// That cluster may still be running, and a log must never sign two different histories.
     pub fn signing_audit_log(&self) -> Option<&Log> {
         let incarnation = self.cluster()?.incarnation;
-        self.audit_log().filter(|it| it.incarnation == incarnation)
+        self.audit_log()
+            .filter(|log| log.incarnation == incarnation)
     }
 
     /// Returns true if the leader must propose [`Op::StartAudit`].

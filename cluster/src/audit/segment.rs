@@ -156,7 +156,7 @@ impl SegmentCipher {
             next = held.end;
             if next > wanted.start {
                 let content = chunk.open(&self.sealer);
-                let Some(lines) = content.and_then(|it| str::from_utf8(it).ok()) else {
+                let Some(lines) = content.and_then(|data| str::from_utf8(data).ok()) else {
                     break;
                 };
                 excerpt.extend(held, lines, wanted.end);

@@ -30,7 +30,7 @@ pub(super) fn service(to: &mut Settings, spec: &ServiceSpec) {
         Some(Mode::GlobalJob(_)) => to.set("mode", "global-job"),
         None => to,
     };
-    for port in endpoint.iter().flat_map(|it| &it.ports) {
+    for port in endpoint.iter().flat_map(|spec| &spec.ports) {
         let [protocol, mode] = [
             port.protocol().as_str_name(),
             port.publish_mode().as_str_name(),
@@ -50,7 +50,9 @@ pub(super) fn service(to: &mut Settings, spec: &ServiceSpec) {
     choice(
         to,
         "endpoint-mode",
-        endpoint.iter().map(|it| (it.mode, it.mode().as_str_name())),
+        endpoint
+            .iter()
+            .map(|spec| (spec.mode, spec.mode().as_str_name())),
     );
     for (name, config) in [("update", update), ("rollback", rollback)] {
         let Some(config) = config else { continue };
@@ -95,7 +97,7 @@ fn task_template(to: &mut Settings, task: &TaskSpec) {
         attachment: _,
         force_update: _,
     } = task;
-    to.each("network", networks.iter().map(|it| &it.target));
+    to.each("network", networks.iter().map(|network| &network.target));
     if let Some(container) = container {
         container_spec(to, container);
     }
@@ -112,15 +114,15 @@ fn task_template(to: &mut Settings, task: &TaskSpec) {
             "placement-pref",
             preferences
                 .iter()
-                .flat_map(|it| &it.spread)
-                .map(|it| &it.spread_descriptor),
+                .flat_map(|preference| &preference.spread)
+                .map(|spread| &spread.spread_descriptor),
         );
         to.set(
             "platforms",
             Vec::from_iter(
                 platforms
                     .iter()
-                    .map(|it| format!("{}/{}", it.os, it.architecture)),
+                    .map(|platform| format!("{}/{}", platform.os, platform.architecture)),
             )
             .join(","),
         );
@@ -216,11 +218,11 @@ fn container_spec(to: &mut Settings, container: &ContainerSpec) {
         ulimits,
         oom_score_adj,
     } = container;
-    to.each("secret", secrets.iter().map(|it| &it.secret_name));
-    to.each("config", configs.iter().map(|it| &it.config_name));
+    to.each("secret", secrets.iter().map(|secret| &secret.secret_name));
+    to.each("config", configs.iter().map(|config| &config.config_name));
     to.each("cap-add", capability_add);
     // Unlike an empty user, `0` overrides the image's user.
-    to.each("user", Some(user).filter(|it| !it.is_empty()));
+    to.each("user", Some(user).filter(|user| !user.is_empty()));
     for mount in mounts {
         let access = if mount.readonly { "ro" } else { "rw" };
         to.set(
@@ -241,16 +243,18 @@ fn container_spec(to: &mut Settings, container: &ContainerSpec) {
         "secret-file",
         secrets
             .iter()
-            .filter_map(|it| file(&it.secret_name, it.file.as_ref()?)),
+            .filter_map(|secret| file(&secret.secret_name, secret.file.as_ref()?)),
     );
     to.each(
         "config-file",
-        configs.iter().filter_map(|it| match it.target.as_ref()? {
-            Target::File(target) => file(&it.config_name, target),
-            Target::Runtime(_) => None,
-        }),
+        configs
+            .iter()
+            .filter_map(|config| match config.target.as_ref()? {
+                Target::File(target) => file(&config.config_name, target),
+                Target::Runtime(_) => None,
+            }),
     );
-    to.keys("env", env.iter().filter_map(|it| variable(it)));
+    to.keys("env", env.iter().filter_map(|entry| variable(entry)));
     to.set("workdir", dir)
         .set("hostname", hostname)
         .each("host", hosts);
@@ -264,7 +268,7 @@ fn container_spec(to: &mut Settings, container: &ContainerSpec) {
         "ulimit",
         ulimits
             .iter()
-            .map(|it| format!("{}={}:{}", it.name, it.soft, it.hard)),
+            .map(|ulimit| format!("{}={}:{}", ulimit.name, ulimit.soft, ulimit.hard)),
     );
     to.set("limit-pids", pids_limit)
         .set("oom-score-adj", oom_score_adj)
@@ -301,16 +305,22 @@ fn security_options(to: &mut Settings, privileges: Option<&Privileges>) {
         choice(
             to,
             "seccomp",
-            seccomp.iter().map(|it| (it.mode, it.mode().as_str_name())),
+            seccomp
+                .iter()
+                .map(|options| (options.mode, options.mode().as_str_name())),
         );
         to.each(
             "seccomp-profile",
-            seccomp.iter().filter_map(|it| digest(&it.profile)),
+            seccomp
+                .iter()
+                .filter_map(|options| digest(&options.profile)),
         );
         choice(
             to,
             "apparmor",
-            apparmor.iter().map(|it| (it.mode, it.mode().as_str_name())),
+            apparmor
+                .iter()
+                .map(|options| (options.mode, options.mode().as_str_name())),
         );
     }
 }
@@ -338,8 +348,8 @@ fn health_check(to: &mut Settings, healthcheck: Option<&HealthConfig>) {
 /// text.
 fn variable(entry: &str) -> Option<(&str, &str)> {
     let (name, value) = entry.split_once('=')?;
-    let is_name = (name.bytes()).all(|it| it.is_ascii_alphanumeric() || b"_.-".contains(&it));
-    let is_padding = |it: char| it.is_whitespace() || "=\"'".contains(it);
+    let is_name = (name.bytes()).all(|byte| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte));
+    let is_padding = |c: char| c.is_whitespace() || "=\"'".contains(c);
     (is_name && !value.chars().all(is_padding)).then_some((name, value))
 }
 

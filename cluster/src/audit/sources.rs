@@ -15,10 +15,11 @@ use crate::{
 
 impl Entries {
     pub(super) fn add_new_secret(&mut self, state: &State, secret: Option<&Secret>) {
-        let id = secret.map_or("", |it| &it.id);
+        let id = secret.map_or("", |secret| &secret.id);
         let fields = self.change(state, "secret.create", Object::Secret, id);
-        let is_retained =
-            |it: &Secret| it.uses_generate() && state.retained(secret_name(it)).is_some();
+        let is_retained = |secret: &Secret| {
+            secret.uses_generate() && state.retained(secret_name(secret)).is_some()
+        };
         if secret.is_some_and(is_retained) {
             fields.text("retained_value", "reused");
         }
@@ -34,8 +35,8 @@ impl Entries {
     pub(super) fn add_import(&mut self, state: &State, op: &ImportSecrets) {
         op.updated
             .iter()
-            .for_each(|it| self.add_versions(state, it));
-        (op.created.iter()).for_each(|it| self.add_new_secret(state, Some(it)));
+            .for_each(|op| self.add_versions(state, op));
+        (op.created.iter()).for_each(|secret| self.add_new_secret(state, Some(secret)));
     }
 
     pub(super) fn add_purge(&mut self, op: &PurgeSecret) {
@@ -62,11 +63,11 @@ impl Entries {
             ];
             fields.list("fields", &Vec::from_iter(changed.into_iter().flatten()));
         }
-        let old = old.map_or(&[][..], |it| &it.grants);
+        let old = old.map_or(&[][..], |source| &source.grants);
         let only_in = |these: &[SourceGrant], others: &[SourceGrant]| -> Vec<String> {
-            let grants = these.iter().filter(|it| !others.contains(it));
+            let grants = these.iter().filter(|grant| !others.contains(grant));
             grants
-                .map(|it| format!("{}={}", it.stack, it.prefix))
+                .map(|grant| format!("{}={}", grant.stack, grant.prefix))
                 .collect()
         };
         fields.list("added", &only_in(&new.grants, old));
@@ -80,8 +81,8 @@ impl Entries {
         };
         let only_in = |these: &SecretKeys, others: &SecretKeys| -> Vec<String> {
             let keys = these.sealing_keys.iter();
-            let keys = keys.filter(|it| !others.sealing_keys.contains(it));
-            keys.map(|it| it.public_key.clone()).collect()
+            let keys = keys.filter(|key| !others.sealing_keys.contains(key));
+            keys.map(|key| key.public_key.clone()).collect()
         };
         let changed = [
             (old.sealing_keys != new.sealing_keys).then_some("SealingKeys"),

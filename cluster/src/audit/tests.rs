@@ -113,12 +113,20 @@ impl Recorded {
             self.lines.extend(run.lines.lines().map(str::to_owned));
         }
         let added = self.lines[before..].iter();
-        added.map(|it| serde_json::from_str(it).unwrap()).collect()
+        added
+            .map(|line| serde_json::from_str(line).unwrap())
+            .collect()
     }
 
     /// Returns the action and version of each of a command's records.
     fn summary(&mut self, op: Op) -> Vec<String> {
-        let summary = |it: Value| format!("{} {}", it["action"].as_str().unwrap(), it["version"]);
+        let summary = |record: Value| {
+            format!(
+                "{} {}",
+                record["action"].as_str().unwrap(),
+                record["version"]
+            )
+        };
         self.run(op).into_iter().map(summary).collect()
     }
 
@@ -163,10 +171,10 @@ fn the_log_starts_once_and_only_at_its_level() {
 
     let mut state = bootstrapped();
     let faults: [fn(&mut StartAudit); 4] = [
-        |it| it.origin = "two words".into(),
-        |it| it.signing_key.clear(),
-        |it| it.segment_bytes = 1,
-        |it| it.max_segments = 1,
+        |op| op.origin = "two words".into(),
+        |op| op.signing_key.clear(),
+        |op| op.segment_bytes = 1,
+        |op| op.max_segments = 1,
     ];
     for fault in faults {
         let mut malformed = settings(1);
@@ -313,7 +321,11 @@ fn each_version_keeps_its_author() {
         .state
         .full_history(PayloadId::secret("s1"))
         .unwrap();
-    let authors: Vec<_> = history.versions.iter().map(|it| &it.created_by).collect();
+    let authors: Vec<_> = history
+        .versions
+        .iter()
+        .map(|version| &version.created_by)
+        .collect();
     assert_eq!(authors, ["test", "uid 1000 on manager1"]);
 }
 
@@ -335,7 +347,7 @@ fn deletions_are_recorded_and_survive_snapshots() {
     assert_eq!(recorded.lines, restarted.lines);
     assert_eq!(recorded.checkpoint(), restarted.checkpoint());
     let mut deleted = 0;
-    for line in recorded.lines.iter().filter(|it| it.contains("delete")) {
+    for line in recorded.lines.iter().filter(|line| line.contains("delete")) {
         let record: Value = serde_json::from_str(line).unwrap();
         assert_eq!(record["first"], deleted);
         deleted += record["count"].as_u64().unwrap();
@@ -498,7 +510,7 @@ fn the_managers_records_about_a_stack_are_limited_even_after_its_release() {
             let mut state = state.clone();
             let entries = commands::Entries::describe(&state, actor, op).unwrap();
             let runs = entries.commit(&mut state, &[], &at(1000));
-            String::from_iter(runs.iter().map(|it| it.lines.as_str()))
+            String::from_iter(runs.iter().map(|run| run.lines.as_str()))
         };
         for (op, action) in [(issue, "identity.issue"), (rotate, "secret.update")] {
             let own = actions(&Actor::default(), &op);
@@ -609,21 +621,21 @@ fn filters_match_fields_and_not_text_that_resembles_them() {
         let seq = |line| serde_json::from_str::<Value>(line).unwrap()["seq"].as_u64();
         filter.select(&lines).filter_map(seq).collect()
     };
-    assert_eq!(select(|it| it.object("user", "alice")), [12]);
-    assert_eq!(select(|it| it.object("user", "u1")), [12]);
-    assert_eq!(select(|it| it.object("secret", "s1")), [2]);
-    assert_eq!(select(|it| it.denied()), [13, 12]);
-    assert_eq!(select(|it| it.action("audit")), [0]);
-    assert_eq!(select(|it| it.action("audit.start")), [0]);
-    assert!(select(|it| it.action("aud")).is_empty());
-    let both = |it: &mut Filter| {
-        it.denied();
-        it.action("secret");
+    assert_eq!(select(|filter| filter.object("user", "alice")), [12]);
+    assert_eq!(select(|filter| filter.object("user", "u1")), [12]);
+    assert_eq!(select(|filter| filter.object("secret", "s1")), [2]);
+    assert_eq!(select(|filter| filter.denied()), [13, 12]);
+    assert_eq!(select(|filter| filter.action("audit")), [0]);
+    assert_eq!(select(|filter| filter.action("audit.start")), [0]);
+    assert!(select(|filter| filter.action("aud")).is_empty());
+    let both = |filter: &mut Filter| {
+        filter.denied();
+        filter.action("secret");
     };
     assert!(select(both).is_empty());
-    assert!(select(|it| it.between(Some(at(1001)), None)).is_empty());
-    assert!(select(|it| it.between(None, Some(at(999)))).is_empty());
-    let exactly = |it: &mut Filter| it.between(Some(at(1000)), Some(at(1000)));
+    assert!(select(|filter| filter.between(Some(at(1001)), None)).is_empty());
+    assert!(select(|filter| filter.between(None, Some(at(999)))).is_empty());
+    let exactly = |filter: &mut Filter| filter.between(Some(at(1000)), Some(at(1000)));
     assert_eq!(select(exactly).len(), 15);
 }
 
@@ -655,7 +667,7 @@ proptest! {
         let records = recorded.run(denial(alice(), &text));
         prop_assert_eq!(records.len(), 1);
         let line = &recorded.lines[1];
-        prop_assert!(line.len() < 1024 && line.bytes().all(|it| (b' '..=b'~').contains(&it)));
+        prop_assert!(line.len() < 1024 && line.bytes().all(|byte| (b' '..=b'~').contains(&byte)));
         let shown = records[0]["denied"].as_str().unwrap_or_default();
         prop_assert!(shown == text || text.starts_with(shown.strip_suffix("...").unwrap()));
     }

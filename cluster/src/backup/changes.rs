@@ -46,7 +46,7 @@ pub fn restore_changes(backup: &State, restored: &State) -> Vec<String> {
             "these sources now use the settings and login key from the backup; once the workers \
              are back, run `waxseal secret refresh --all --force` to give tasks the stores' \
              current values",
-            backup.sources().map(|it| it.name.as_str()),
+            backup.sources().map(|source| source.name.as_str()),
         ),
     ];
     changes.extend(setting_changes(old, new));

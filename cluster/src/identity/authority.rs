@@ -97,8 +97,8 @@ impl State {
             )
             .hint("services need a separate root with its own key"));
         }
-        let current = self.identity_authority().and_then(|it| it.root.as_ref());
-        match current.map(|it| &it.cert) {
+        let current = self.identity_authority().and_then(|ca| ca.root.as_ref());
+        match current.map(|root| &root.cert) {
             Some(current) if root.extends(current) => return Ok(()),
             Some(current) if share_a_key(root.cert_pem().as_bytes(), current) => {
                 return Err(Refusal::invalid(
@@ -128,7 +128,7 @@ impl State {
         if authority
             .compromised_keys
             .iter()
-            .any(|it| it == key.as_bytes())
+            .any(|other| other == key.as_bytes())
         {
             return Err(Refusal::invalid(
                 "this key was replaced with --compromised, so it can't be used again",
@@ -154,17 +154,17 @@ fn node_cas(cluster: &Cluster) -> impl Iterator<Item = &Vec<u8>> {
         let next = root
             .root_rotation
             .iter()
-            .flat_map(|it| [&it.ca_cert, &it.issuer_chain]);
+            .flat_map(|rotation| [&rotation.ca_cert, &rotation.issuer_chain]);
         next.chain([&root.ca_cert])
     });
     roots
         .chain([&cluster.signing_way])
-        .chain(cluster.past_roots.iter().map(|it| &it.ca_cert))
+        .chain(cluster.past_roots.iter().map(|root| &root.ca_cert))
         .chain(
             cluster
                 .past_issuers
                 .iter()
-                .flat_map(|it| [&it.cert, &it.root]),
+                .flat_map(|issuer| [&issuer.cert, &issuer.root]),
         )
 }
 
@@ -186,8 +186,8 @@ impl IdentityAuthority {
 
     /// Returns each published root in PEM format, with its state: `signing`, `next`, or `previous`.
     pub fn roots(&self) -> impl Iterator<Item = (&[u8], &'static str)> {
-        let signing = self.root.as_ref().map(|it| (&*it.cert, "signing"));
-        let next = self.next_root.as_ref().map(|it| (&*it.cert, "next"));
+        let signing = self.root.as_ref().map(|root| (&*root.cert, "signing"));
+        let next = self.next_root.as_ref().map(|root| (&*root.cert, "next"));
         let previous =
             (!self.previous_root.is_empty()).then_some((&*self.previous_root, "previous"));
         [signing, next, previous].into_iter().flatten()
@@ -195,9 +195,9 @@ impl IdentityAuthority {
 
     /// Returns each published token key, with the same states as [`IdentityAuthority::roots`].
     pub fn jwt_keys(&self) -> impl Iterator<Item = (JwtPublicKey, &'static str)> {
-        let keys = (self.jwt_key.iter().map(|it| (it, "signing")))
-            .chain(self.next_jwt_key.iter().map(|it| (it, "next")))
-            .chain(self.previous_jwt_keys.iter().map(|it| (it, "previous")));
+        let keys = (self.jwt_key.iter().map(|key| (key, "signing")))
+            .chain(self.next_jwt_key.iter().map(|key| (key, "next")))
+            .chain(self.previous_jwt_keys.iter().map(|key| (key, "previous")));
         keys.filter_map(|(key, state)| Some((JwtPublicKey::from_der(&key.public_key)?, state)))
     }
 
@@ -211,7 +211,7 @@ impl IdentityAuthority {
             .filter_map(|(pem, _)| CertificateInfo::from_pem(pem));
         Ok(Bundle {
             trust_domain: self.domain()?,
-            roots: roots.map(|it| it.der).collect(),
+            roots: roots.map(|cert| cert.der).collect(),
             jwt_keys: self.jwt_keys().map(|(key, _)| key).collect(),
             sequence: self.sequence,
         })
@@ -220,7 +220,7 @@ impl IdentityAuthority {
     /// Returns true if a certificate in `pem` has the key of a published root, or of a root whose
     /// cross-signed successor is still sent with every certificate.
     pub fn shares_a_key_with(&self, pem: &[u8]) -> bool {
-        let retired = self.root.iter().map(|it| &*it.cross_signer);
+        let retired = self.root.iter().map(|root| &*root.cross_signer);
         let mut roots = self.roots().map(|(root, _)| root).chain(retired);
         roots.any(|root| share_a_key(root, pem))
     }
@@ -233,7 +233,7 @@ impl IdentityAuthority {
         if let Some(domain) = change
             .trust_domain
             .as_ref()
-            .filter(|it| **it != self.trust_domain)
+            .filter(|domain| **domain != self.trust_domain)
         {
             self.check_not_rotating()?;
             self.trust_domain.clone_from(domain);
@@ -277,7 +277,7 @@ impl IdentityAuthority {
         };
         for suffix in removed.iter().map(parse) {
             let suffix = suffix?;
-            let position = self.dns_suffixes.iter().position(|it| *it == suffix);
+            let position = self.dns_suffixes.iter().position(|other| *other == suffix);
             let position = position.ok_or_else(|| {
                 Refusal::invalid(format!("{suffix} is not an allowed DNS suffix"))
                     .hint("`waxseal identity status` lists them")
@@ -324,7 +324,7 @@ impl IdentityAuthority {
                 MIN_ROOT_VALIDITY.whole_days()
             )));
         }
-        if let Some(root) = self.root.as_mut().filter(|it| ca.extends(&it.cert)) {
+        if let Some(root) = self.root.as_mut().filter(|root| ca.extends(&root.cert)) {
             if compromised {
                 return Err(Refusal::invalid(
                     "the new root has the same key as the compromised root",
@@ -334,7 +334,7 @@ impl IdentityAuthority {
             if self
                 .next_root
                 .as_ref()
-                .is_some_and(|it| !has_expired(&it.cert, now))
+                .is_some_and(|root| !has_expired(&root.cert, now))
             {
                 return self.check_not_rotating();
             }
@@ -348,7 +348,7 @@ impl IdentityAuthority {
         if compromised {
             let leaked: Vec<_> = self
                 .published_keys()
-                .map(|it| it.as_bytes().to_vec())
+                .map(|key| key.as_bytes().to_vec())
                 .collect();
             self.compromised_keys.extend(leaked);
             let surplus = self
@@ -373,14 +373,14 @@ impl IdentityAuthority {
         if self
             .root
             .as_ref()
-            .is_some_and(|it| has_expired(&it.cert, now))
+            .is_some_and(|root| has_expired(&root.cert, now))
         {
             (self.root, self.next_root) = (Some(new), None);
             self.step_started_at = self.rotation_step().map(|_| timestamp(now));
             return Ok(());
         }
         // A rotation to an expired root would never finish.
-        self.next_root.take_if(|it| has_expired(&it.cert, now));
+        self.next_root.take_if(|root| has_expired(&root.cert, now));
         self.check_not_rotating()?;
         let old = self.signing_root(now)?;
         new.cross_signed = old.cross_sign(&ca, now).map_err(failed)?.into_bytes();
@@ -478,7 +478,7 @@ pub(super) fn failed(error: impl Error + 'static) -> Refusal {
 }
 
 pub(super) fn has_expired(pem: &[u8], now: OffsetDateTime) -> bool {
-    CertificateInfo::from_pem(pem).is_some_and(|it| it.not_after < now)
+    CertificateInfo::from_pem(pem).is_some_and(|cert| cert.not_after < now)
 }
 
 fn stored_root(ca: &ServiceCa, is_imported: bool) -> IdentityRoot {

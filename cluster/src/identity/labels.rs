@@ -83,7 +83,7 @@ fn parse(spec: &ServiceSpec) -> Result<Option<IdentitySettings>, String> {
             }
             ".pkcs12" => settings.pkcs12 = flag()?,
             ".lifetime" => {
-                let secs = parse_duration(value).map(|it| it.as_secs());
+                let secs = parse_duration(value).map(|span| span.as_secs());
                 let secs = secs.filter(|secs| LIFETIME_SECS.contains(secs));
                 settings.lifetime_secs =
                     secs.ok_or_else(|| expected("a duration from 1m to 90d, such as 72h"))?;

@@ -25,7 +25,9 @@ const MAX_LISTED: usize = 5;
 /// Returns true for the DNS names in node certificates.
 pub(super) fn is_reserved(name: &str) -> bool {
     let reserved = [MANAGER_SERVER_NAME, CA_SERVER_NAME, "swarm-worker"];
-    reserved.iter().any(|it| it.eq_ignore_ascii_case(name))
+    reserved
+        .iter()
+        .any(|other| other.eq_ignore_ascii_case(name))
 }
 
 /// Returns a DNS name in lowercase, or `None` if it's invalid or an IP address.
@@ -41,13 +43,13 @@ impl State {
     /// Returns [`Refusal::Precondition`] with the suffix and the stack.
     pub fn check_removed_suffixes(&self, new: &IdentityAuthority) -> Result<(), Refusal> {
         let old = self.identity_authority().into_iter();
-        let removed = old.flat_map(|it| &it.dns_suffixes);
-        for suffix in removed.filter(|it| !new.dns_suffixes.contains(it)) {
+        let removed = old.flat_map(|ca| &ca.dns_suffixes);
+        for suffix in removed.filter(|suffix| !new.dns_suffixes.contains(suffix)) {
             let Some((stack, parent)) = owner_below(&new.dns_suffixes, suffix) else {
                 continue;
             };
-            let mut specs = self.services().filter_map(|it| it.spec.as_ref());
-            if self.confinements().any(|it| it.stack == stack)
+            let mut specs = self.services().filter_map(|service| service.spec.as_ref());
+            if self.confinements().any(|other| other.stack == stack)
                 || specs.any(|spec| self.confining_stack(spec) == Some(stack))
             {
                 return Err(Refusal::precondition(format!(
@@ -67,7 +69,7 @@ fn owner_below<'a>(suffixes: &'a [String], name: &'a str) -> Option<(&'a str, &'
     let (rest, suffix) = suffixes
         .iter()
         .filter_map(split)
-        .min_by_key(|it| it.0.len())?;
+        .min_by_key(|pair| pair.0.len())?;
     Some((rest.rsplit('.').next()?, suffix))
 }
 
@@ -108,7 +110,7 @@ impl<'a> NameRules<'a> {
         NameRules {
             state,
             service,
-            confined: confinement.map(|it| it.stack.as_str()),
+            confined: confinement.map(|stack| stack.stack.as_str()),
         }
     }
 
@@ -122,7 +124,9 @@ impl<'a> NameRules<'a> {
 
     fn for_task(state: &'a State, task: &'a Task) -> NameRules<'a> {
         let service = state.service(&task.service_id);
-        let Some((service, spec)) = service.and_then(|it| Some((it, it.spec.as_ref()?))) else {
+        let Some((service, spec)) =
+            service.and_then(|service| Some((service, service.spec.as_ref()?)))
+        else {
             return NameRules::new(state, &task.service_annotations().name);
         };
         let mut rules = NameRules::for_spec(state, spec);
@@ -143,7 +147,7 @@ impl<'a> NameRules<'a> {
     /// Checks that a lowercase name with dots is below an allowed suffix.
     pub(super) fn check_extra_name(&self, name: &str) -> Result<(), Refusal> {
         let authority = self.state.identity_authority();
-        let suffixes = authority.map_or(&[][..], |it| &it.dns_suffixes);
+        let suffixes = authority.map_or(&[][..], |ca| &ca.dns_suffixes);
         let Some((owner, suffix)) = owner_below(suffixes, name) else {
             return Err(Refusal::invalid(format!(
                 "the DNS name {name} isn't a subdomain of an allowed suffix; an administrator can \
@@ -162,7 +166,7 @@ impl<'a> NameRules<'a> {
     /// Returns true if a service, alias, or network name can't belong to another stack.
     fn is_in_scope(&self, name: &str) -> bool {
         let is_owner =
-            |stack: &str| owner_of(name).is_some_and(|it| it.eq_ignore_ascii_case(stack));
+            |stack: &str| owner_of(name).is_some_and(|other| other.eq_ignore_ascii_case(stack));
         self.confined.is_none_or(is_owner)
     }
 
@@ -175,8 +179,9 @@ impl<'a> NameRules<'a> {
         }
         for attachment in &spec.networks {
             let network = self.state.network(&attachment.target);
-            let network = network.filter(|it| it.spec.as_ref().is_some_and(|it| !it.ingress));
-            let Some(network) = network.map(|it| network_name(it)) else {
+            let network =
+                network.filter(|network| network.spec.as_ref().is_some_and(|spec| !spec.ingress));
+            let Some(network) = network.map(|network| network_name(network)) else {
                 continue;
             };
             let aliases = attachment.aliases.iter().map(String::as_str);
@@ -231,8 +236,8 @@ impl State {
         let rules = NameRules::for_spec(self, spec);
         let names = rules.names(task, &settings).included.into_iter();
         let stack = rules.stack_claim(spec.annotations.as_ref());
-        let names = names.map(|it| format!("the DNS name {it}"));
-        let stack = stack.map(|it| format!("the stack claim {it}"));
+        let names = names.map(|name| format!("the DNS name {name}"));
+        let stack = stack.map(|stack| format!("the stack claim {stack}"));
         names.chain(stack).collect()
     }
 
@@ -260,10 +265,12 @@ impl State {
             ));
         }
         let own = network_names(&spec);
-        let others = self.services().filter_map(|it| it.spec.as_ref());
-        let others = others.filter(|it| name_of(it.annotations.as_ref()) != name);
-        let others = others.filter(|it| settings_of(it).is_some());
-        let shared = others.flat_map(network_names).filter(|it| own.contains(it));
+        let others = self.services().filter_map(|service| service.spec.as_ref());
+        let others = others.filter(|spec| name_of(spec.annotations.as_ref()) != name);
+        let others = others.filter(|spec| settings_of(spec).is_some());
+        let shared = others
+            .flat_map(network_names)
+            .filter(|name| own.contains(name));
         let shared: Vec<String> = shared.map(|(_, name)| name).collect();
         if !shared.is_empty() {
             warnings.push(format!(

@@ -76,8 +76,8 @@ impl IdentityAuthority {
         let (domain, issuer) = (&self.trust_domain, &self.issuer);
         let certificates = format!("{domain} {} {:?}", self.lifetime_secs, self.dns_suffixes);
         let tokens = format!("{domain} {} {issuer}", self.jwt_lifetime_secs);
-        let root = self.root.as_ref().map_or(&[][..], |it| &it.cert);
-        let key = self.jwt_key.as_ref().map_or(&[][..], |it| &it.public_key);
+        let root = self.root.as_ref().map_or(&[][..], |root| &root.cert);
+        let key = self.jwt_key.as_ref().map_or(&[][..], |key| &key.public_key);
         Generations {
             bundle: digest(&roots),
             certificate: digest(&[root, certificates.as_bytes()]),
@@ -161,7 +161,7 @@ impl State {
         now: OffsetDateTime,
     ) -> Vec<&Arc<Task>> {
         let authority = self.identity_authority();
-        let Some((authority, step)) = authority.and_then(|it| Some((it, it.rotation_step()?)))
+        let Some((authority, step)) = authority.and_then(|ca| Some((ca, ca.rotation_step()?)))
         else {
             return Vec::new();
         };
@@ -179,7 +179,7 @@ impl State {
         let blocks = |task: &&Arc<Task>| {
             let (held, state) = (reports.get(&task.id), observed_state(task));
             // A task that hasn't started gets the current files before it does.
-            let has_nothing = held.is_some_and(|it| it.not_after.is_none());
+            let has_nothing = held.is_some_and(|identity| identity.not_after.is_none());
             if state < TaskState::Assigned || (has_nothing && state < TaskState::Running) {
                 return false;
             }
@@ -188,14 +188,14 @@ impl State {
                     let node = self.node(&task.node_id);
                     elapsed <= PUBLISH_TIMEOUT_SECS
                         && node.is_some_and(|node| node_state(node) != NodeState::Down)
-                        && held.is_none_or(|it| it.bundle_generation != current.bundle)
+                        && held.is_none_or(|identity| identity.bundle_generation != current.bundle)
                 }
                 // A task on a node that is down may still be serving, so it counts too.
                 RotationStep::Renewing => {
                     let has_own = task
                         .identity
                         .as_ref()
-                        .is_some_and(|it| it.lifetime_secs > 0);
+                        .is_some_and(|settings| settings.lifetime_secs > 0);
                     let earlier = if has_own {
                         0
                     } else {

@@ -126,10 +126,10 @@ impl Signer {
         // Some clients reject a chain with an expired certificate even if they don't need it.
         // Include the cross-signed root only if it stays valid until this certificate is renewed.
         let needed_until = now + (leaf.not_after - now) / 2;
-        let has_valid_signer = self.cross_signer.iter().all(|it| it.not_after >= now);
+        let has_valid_signer = self.cross_signer.iter().all(|cert| cert.not_after >= now);
         let cross_signed = self.cross_signed.as_ref().filter(|_| has_valid_signer);
-        let cross_signed = cross_signed.filter(|it| it.not_after > needed_until);
-        Ok((leaf, cross_signed.map(|it| &*it.der)))
+        let cross_signed = cross_signed.filter(|cert| cert.not_after > needed_until);
+        Ok((leaf, cross_signed.map(|cert| &*cert.der)))
     }
 
     /// Signs a token.

@@ -55,14 +55,14 @@ fn change(
 fn configure(state: &mut State, edit: impl FnOnce(&mut SettingsChange)) -> Result<(), Refusal> {
     let mut settings = SettingsChange::default();
     edit(&mut settings);
-    change(state, |it| it.change(&settings, NOW))
+    change(state, |ca| ca.change(&settings, NOW))
 }
 
 /// Returns a cluster that allows names below `svc.test`, and whose stack `shop` is confined.
 fn cluster() -> State {
     let mut state = bootstrapped();
-    configure(&mut state, |it| {
-        it.added_suffixes = vec![".SVC.test".into(), "a.svc.test".into()]
+    configure(&mut state, |change| {
+        change.added_suffixes = vec![".SVC.test".into(), "a.svc.test".into()]
     })
     .unwrap();
     let confinement = Confinement {
@@ -198,7 +198,7 @@ fn names(name: &str, dns: &str, networks: &[(&str, &[&str])]) -> (String, String
         .iter()
         .map(|(target, aliases)| NetworkAttachmentConfig {
             target: (*target).into(),
-            aliases: aliases.iter().map(|it| (*it).into()).collect(),
+            aliases: aliases.iter().map(|alias| (*alias).into()).collect(),
             ..NetworkAttachmentConfig::default()
         });
     spec.task.get_or_insert_default().networks = attachments.collect();
@@ -269,8 +269,8 @@ fn a_confined_stack_gets_only_its_own_names() {
 fn removing_a_nested_suffix_never_gives_its_names_to_a_confined_stack() {
     let mut state = cluster();
     let nested = ["shop.svc.test", "eu.shop.svc.test"];
-    configure(&mut state, |it| {
-        it.added_suffixes = nested.map(Into::into).into()
+    configure(&mut state, |change| {
+        change.added_suffixes = nested.map(Into::into).into()
     })
     .unwrap();
     for (removed, is_allowed) in [
@@ -281,7 +281,7 @@ fn removing_a_nested_suffix_never_gives_its_names_to_a_confined_stack() {
     ] {
         let mut new = state.identity_settings();
         new.dns_suffixes
-            .retain(|it| !removed.contains(&it.as_str()));
+            .retain(|suffix| !removed.contains(&suffix.as_str()));
         assert_eq!(
             state.check_removed_suffixes(&new).is_ok(),
             is_allowed,
@@ -323,23 +323,23 @@ fn only_a_tasks_own_node_gets_its_identity_and_only_until_it_stops() {
 fn invalid_settings_are_rejected() {
     let mut state = with_task();
     let mistakes: [fn(&mut SettingsChange); 8] = [
-        |it| it.trust_domain = Some("Example.com".into()),
-        |it| it.trust_domain = Some("in.use.test".into()),
-        |it| it.lifetime_secs = Some(u64::MAX),
-        |it| it.jwt_lifetime_secs = Some(0),
-        |it| it.issuer = Some("id.example.com".into()),
-        |it| it.issuer = Some("https://".into()),
-        |it| it.added_suffixes = vec!["*.test".into()],
-        |it| it.removed_suffixes = vec!["absent.test".into()],
+        |change| change.trust_domain = Some("Example.com".into()),
+        |change| change.trust_domain = Some("in.use.test".into()),
+        |change| change.lifetime_secs = Some(u64::MAX),
+        |change| change.jwt_lifetime_secs = Some(0),
+        |change| change.issuer = Some("id.example.com".into()),
+        |change| change.issuer = Some("https://".into()),
+        |change| change.added_suffixes = vec!["*.test".into()],
+        |change| change.removed_suffixes = vec!["absent.test".into()],
     ];
     for (index, mistake) in mistakes.into_iter().enumerate() {
         assert!(configure(&mut state, mistake).is_err(), "{index}");
     }
-    let dotted = |it: &mut SettingsChange| it.trust_domain = Some("a.test.".into());
+    let dotted = |change: &mut SettingsChange| change.trust_domain = Some("a.test.".into());
     assert!(configure(&mut bootstrapped(), dotted).is_err());
     let stale = state.identity_settings();
-    configure(&mut state, |it| {
-        it.issuer = Some("https://id.test/a/".into())
+    configure(&mut state, |change| {
+        change.issuer = Some("https://id.test/a/".into())
     })
     .unwrap();
     assert_eq!(
@@ -363,8 +363,11 @@ fn a_root_must_have_a_key_of_its_own() {
     assert!(shared.check_identity_root(&ca).is_err());
 
     state.check_identity_root(&ca).unwrap();
-    change(&mut state, |it| it.rotate_root(copy(), false, NOW)).unwrap();
-    configure(&mut state, |it| it.trust_domain = Some("new.test".into())).unwrap();
+    change(&mut state, |ca| ca.rotate_root(copy(), false, NOW)).unwrap();
+    configure(&mut state, |change| {
+        change.trust_domain = Some("new.test".into())
+    })
+    .unwrap();
     let authority = state.identity_settings();
     assert_eq!(
         Vec::from_iter(authority.roots()),
@@ -382,7 +385,7 @@ fn a_root_must_have_a_key_of_its_own() {
             .is_err()
     );
     // Chains still lead to the retired root, so nodes must not start to trust it.
-    change(&mut state, |it| it.rotate_root(None, false, NOW)).unwrap();
+    change(&mut state, |ca| ca.rotate_root(None, false, NOW)).unwrap();
     let rotated = state.identity_settings().advanced(NOW).advanced(NOW);
     assert!(rotated.shares_a_key_with(ca.cert_pem().as_bytes()));
 }
@@ -390,10 +393,13 @@ fn a_root_must_have_a_key_of_its_own() {
 #[test]
 fn a_certificate_that_its_root_cuts_short_still_chains_to_the_previous_root() {
     let mut state = with_task();
-    configure(&mut state, |it| it.lifetime_secs = Some(90 * 24 * 3600)).unwrap();
+    configure(&mut state, |change| {
+        change.lifetime_secs = Some(90 * 24 * 3600)
+    })
+    .unwrap();
     let long_ago = NOW - Duration::days(3650 - 35);
     let ending = ServiceCa::generate(&TrustDomain::parse("a.test").unwrap(), long_ago).ok();
-    change(&mut state, |it| it.rotate_root(ending, false, NOW)).unwrap();
+    change(&mut state, |ca| ca.rotate_root(ending, false, NOW)).unwrap();
     let signer = Signer::new(&state.identity_settings().advanced(NOW), NOW).unwrap();
     let subject = state.identity_subject("w1", "t1").unwrap();
     let csr = NodeKey::generate().unwrap().csr_pem().unwrap();
@@ -410,12 +416,12 @@ fn either_root_can_expire_at_each_step_of_a_rotation() {
     for steps in 0..=2 {
         let rotating = |old, new| {
             let mut state = with_task();
-            change(&mut state, |it| it.rotate_root(old, true, NOW)).unwrap();
-            change(&mut state, |it| {
-                it.rotate_root(new, false, NOW)?;
-                (0..steps).for_each(|_| *it = it.advanced(NOW));
+            change(&mut state, |ca| ca.rotate_root(old, true, NOW)).unwrap();
+            change(&mut state, |ca| {
+                ca.rotate_root(new, false, NOW)?;
+                (0..steps).for_each(|_| *ca = ca.advanced(NOW));
                 // Keep the step from timing out.
-                it.step_started_at = Some(crate::timestamp(later));
+                ca.step_started_at = Some(crate::timestamp(later));
                 Ok(())
             })
             .unwrap();
@@ -436,7 +442,7 @@ fn either_root_can_expire_at_each_step_of_a_rotation() {
         // If the new root expires, an ordinary rotation replaces it and keeps the token key.
         let mut state = rotating(None, ending());
         let before = state.identity_settings().generations();
-        change(&mut state, |it| it.rotate_root(None, false, later)).unwrap();
+        change(&mut state, |ca| ca.rotate_root(None, false, later)).unwrap();
         let authority = state.identity_settings();
         assert!(Signer::new(&authority, later).is_ok());
         assert!(Signer::new(&authority.advanced(later), later).is_ok());
@@ -447,12 +453,12 @@ fn either_root_can_expire_at_each_step_of_a_rotation() {
 #[test]
 fn a_token_key_stays_published_until_its_longest_token_expires() {
     let mut state = with_task();
-    assert!(change(&mut state, |it| it.activate_jwt_key(NOW)).is_err());
+    assert!(change(&mut state, |ca| ca.activate_jwt_key(NOW)).is_err());
     let first = state.identity_settings().generations();
-    change(&mut state, |it| it.publish_jwt_key(None)).unwrap();
+    change(&mut state, |ca| ca.publish_jwt_key(None)).unwrap();
     assert_eq!(state.identity_settings().generations(), first);
-    configure(&mut state, |it| it.jwt_lifetime_secs = Some(60)).unwrap();
-    change(&mut state, |it| it.activate_jwt_key(NOW)).unwrap();
+    configure(&mut state, |change| change.jwt_lifetime_secs = Some(60)).unwrap();
+    change(&mut state, |ca| ca.activate_jwt_key(NOW)).unwrap();
     let authority = state.identity_settings();
     assert!(authority.previous_jwt_keys[0].key.is_empty());
     assert_eq!(
@@ -462,8 +468,8 @@ fn a_token_key_stays_published_until_its_longest_token_expires() {
     let later = authority.without_expired_jwt_keys(NOW + 2 * Duration::HOUR);
     assert_eq!(later.unwrap().jwt_keys().count(), 1);
     // The second key has signed only short-lived tokens, so it's withdrawn before the first.
-    change(&mut state, |it| it.publish_jwt_key(None)).unwrap();
-    change(&mut state, |it| it.activate_jwt_key(NOW)).unwrap();
+    change(&mut state, |ca| ca.publish_jwt_key(None)).unwrap();
+    change(&mut state, |ca| ca.activate_jwt_key(NOW)).unwrap();
     let authority = state.identity_settings();
     let later = authority.without_expired_jwt_keys(NOW + Duration::HOUR);
     let expected = &authority.previous_jwt_keys[..1];
@@ -473,12 +479,12 @@ fn a_token_key_stays_published_until_its_longest_token_expires() {
 #[test]
 fn nothing_from_before_a_compromise_stays_trusted() {
     let mut state = with_task();
-    change(&mut state, |it| it.publish_jwt_key(None)).unwrap();
-    change(&mut state, |it| it.activate_jwt_key(NOW)).unwrap();
-    change(&mut state, |it| it.rotate_root(None, false, NOW)).unwrap();
+    change(&mut state, |ca| ca.publish_jwt_key(None)).unwrap();
+    change(&mut state, |ca| ca.activate_jwt_key(NOW)).unwrap();
+    change(&mut state, |ca| ca.rotate_root(None, false, NOW)).unwrap();
     let before = state.identity_settings();
     let old = before.bundle().unwrap();
-    change(&mut state, |it| it.rotate_root(None, true, NOW)).unwrap();
+    change(&mut state, |ca| ca.rotate_root(None, true, NOW)).unwrap();
     let authority = state.identity_settings();
     let new = authority.bundle().unwrap();
     assert_eq!((new.roots.len(), new.jwt_keys.len()), (1, 1));

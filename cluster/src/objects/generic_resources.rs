@@ -162,7 +162,8 @@ pub fn discrete(kind: &str, value: i64) -> GenericResource {
 /// Merges a daemon's resources with its engine's. If both declare the same kind, the engine's are
 /// ignored so that they aren't counted twice.
 pub fn merge(own: Vec<GenericResource>, of_engine: &[GenericResource]) -> Vec<GenericResource> {
-    let is_new = |added: &&GenericResource| own.iter().all(|it| kind(it) != kind(added));
+    let is_new =
+        |added: &&GenericResource| own.iter().all(|resource| kind(resource) != kind(added));
     let added: Vec<_> = of_engine.iter().filter(is_new).cloned().collect();
     [own, added].concat()
 }

@@ -11,7 +11,8 @@ const DEFAULT_RETRIES: i32 = 3;
 impl HealthConfig {
     /// Returns the longest time that this check can take to mark a broken container as unhealthy.
     pub fn time_to_fail(&self) -> Duration {
-        if self.test.first().is_some_and(|it| it == "NONE") || *self == HealthConfig::default() {
+        if self.test.first().is_some_and(|test| test == "NONE") || *self == HealthConfig::default()
+        {
             return Duration::ZERO;
         }
         let [interval, timeout] = [self.interval, self.timeout].map(|it| {

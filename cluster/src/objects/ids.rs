@@ -35,7 +35,8 @@ pub fn new_id(random: [u8; 17]) -> String {
 
 /// Returns true if [`new_id`] could have returned this text.
 pub(crate) fn is_object_id(text: &str) -> bool {
-    text.len() == 25 && (text.bytes()).all(|it| it.is_ascii_digit() || it.is_ascii_lowercase())
+    text.len() == 25
+        && (text.bytes()).all(|byte| byte.is_ascii_digit() || byte.is_ascii_lowercase())
 }
 
 #[cfg(test)]

@@ -54,7 +54,7 @@ impl fmt::Display for NativePolicy {
 impl State {
     /// Returns the cluster-wide limit on native tasks.
     pub fn native_limit(&self) -> NativePolicy {
-        (self.cluster()).map_or(NativePolicy::Any, |it| it.native_limit())
+        (self.cluster()).map_or(NativePolicy::Any, |cluster| cluster.native_limit())
     }
 
     /// Returns the policy that applies to a node, given its own setting and the cluster's limit.

@@ -82,14 +82,15 @@ impl Fence {
         let is_own = match node {
             Some(node) if node.parted_at.is_some() => return None,
             Some(node) => {
-                known_addresses(node).any(|it| it.to_canonical() == caller.to_canonical())
+                known_addresses(node).any(|ip| ip.to_canonical() == caller.to_canonical())
             }
-            None => (task_ids.iter().filter_map(|id| self.0.get(id))).any(|it| it.from == caller),
+            None => (task_ids.iter().filter_map(|id| self.0.get(id)))
+                .any(|listed| listed.from == caller),
         };
         // After a recovery, an unknown task may be newer than the state, and a removed node may be
         // in the other half of a split cluster.
         let has_history =
-            state.history_gap().is_none() && node.is_none_or(|it| it.unsaved_values.is_none());
+            state.history_gap().is_none() && node.is_none_or(|node| node.unsaved_values.is_none());
         let knows_all = match node {
             Some(node) => has_history && is_own && node_state(node) == NodeState::Down,
             None if state.is_banned(node_id) && (is_own || has_history) => has_history,
@@ -98,7 +99,7 @@ impl Fence {
         let mut orders = FenceOrders::default();
         for id in task_ids {
             let task = state.task(id);
-            if task.is_some_and(|it| it.node_id != node_id) {
+            if task.is_some_and(|task| task.node_id != node_id) {
                 continue;
             }
             let mut listed = self.0.get(id).copied().or(task.map(|task| Listed {
@@ -116,7 +117,7 @@ impl Fence {
                 listed.at = now;
                 self.0.insert(id.clone(), *listed);
             }
-            if listed.must_stop || task.is_none_or(|it| is_superseded(state, it)) {
+            if listed.must_stop || task.is_none_or(|task| is_superseded(state, task)) {
                 orders.stop.insert(id.clone(), listed.grace);
             }
         }
@@ -135,7 +136,7 @@ impl Fence {
         let is_stopping = |id: &str| {
             state
                 .task(id)
-                .is_some_and(|it| !is_wanted(it) && !is_final(it))
+                .is_some_and(|task| !is_wanted(task) && !is_final(task))
         };
         self.0
             .retain(|id, listed| listed.is_fresh(now) || is_stopping(id));
@@ -150,13 +151,15 @@ impl Fence {
             let Some(task) = state.task(&update.task_id) else {
                 return true;
             };
-            let is_orphaned = (update.status.iter()).any(|it| it.state() == TaskState::Orphaned);
+            let is_orphaned =
+                (update.status.iter()).any(|status| status.state() == TaskState::Orphaned);
             if is_orphaned && self.may_be_running(state, task, now) {
                 is_waiting = true;
                 return false;
             }
             let target = update.node_id.as_deref();
-            let Some(old) = target.and_then(|it| self.blocker(state, task, it, now)) else {
+            let Some(old) = target.and_then(|network| self.blocker(state, task, network, now))
+            else {
                 return true;
             };
             is_waiting = true;
@@ -187,7 +190,7 @@ impl Fence {
         now: Duration,
     ) -> Option<&'a Task> {
         let mut blocker = None;
-        for old in slot_of(state, replacement).filter(|it| !is_wanted(it)) {
+        for old in slot_of(state, replacement).filter(|task| !is_wanted(task)) {
             let blocks = self.may_be_running(state, old, now)
                 && self.0.get_mut(&old.id).is_none_or(|listed| {
                     listed.must_stop |=
@@ -211,7 +214,7 @@ impl Fence {
 fn explain_wait(state: &State, task: &Task, old: &Task, update: &mut TaskUpdate) -> bool {
     let node = state
         .node(&old.node_id)
-        .map_or(&*old.node_id, |it| node_name(it));
+        .map_or(&*old.node_id, |node| node_name(node));
     // A node chooses its own name, and a long name could make the Raft log entry too large to
     // commit.
     let node: String = node.chars().take(MAX_NAME_CHARS).collect();
@@ -231,11 +234,11 @@ fn explain_wait(state: &State, task: &Task, old: &Task, update: &mut TaskUpdate)
 /// Returns true if the task was removed, or if its replacement is assigned to another node. A task
 /// that no other node can take over keeps running.
 fn is_superseded(state: &State, task: &Task) -> bool {
-    let is_elsewhere = |it: &Task| !it.node_id.is_empty() && it.node_id != task.node_id;
+    let is_elsewhere = |other: &Task| !other.node_id.is_empty() && other.node_id != task.node_id;
     task.desired_state() == TaskState::Remove
         || !is_wanted(task)
             && (!is_job(task) || state.node(&task.node_id).is_none())
-            && slot_of(state, task).any(|it| is_wanted(it) && is_elsewhere(it))
+            && slot_of(state, task).any(|task| is_wanted(task) && is_elsewhere(task))
 }
 
 /// A job's task is left to finish, because stopping it could look like a successful completion.
@@ -249,8 +252,8 @@ fn slot_of<'a>(state: &'a State, task: &'a Task) -> impl Iterator<Item = &'a Tas
     let service = state.service(&task.service_id);
     let mode = service.and_then(|service| service.spec().mode.as_ref());
     let is_replica = matches!(mode, Some(Mode::Replicated(_) | Mode::ReplicatedJob(_)));
-    let tasks = state.tasks_of_service(&task.service_id).map(|it| &**it);
-    tasks.filter(move |it| is_replica && it.slot == task.slot && it.id != task.id)
+    let tasks = state.tasks_of_service(&task.service_id).map(|task| &**task);
+    tasks.filter(move |other| is_replica && other.slot == task.slot && other.id != task.id)
 }
 
 #[cfg(test)]
@@ -316,7 +319,7 @@ mod tests {
                 self.world.apply(Op::ChangeTasks(ChangeTasks { changes }));
             }
             let wanted = self.world.wanted(&self.service);
-            (wanted.iter()).any(|it| it.id != self.task && !it.node_id.is_empty())
+            (wanted.iter()).any(|task| task.id != self.task && !task.node_id.is_empty())
         }
     }
 

@@ -238,7 +238,7 @@ impl Model {
         (self.files).retain(|id, _| state.task(id).is_some_and(|task| uses_identity(task)));
         let running = state
             .identity_tasks()
-            .filter(|it| observed_state(it) == TaskState::Running);
+            .filter(|task| observed_state(task) == TaskState::Running);
         let new = running.filter(|task| !self.files.contains_key(&task.id));
         for id in new.map(|task| task.id.clone()).collect::<Vec<_>>() {
             self.renew(&id);
@@ -248,7 +248,8 @@ impl Model {
     /// Returns true if any two tasks with unexpired certificates can verify each other.
     fn every_handshake_succeeds(&self) -> bool {
         let now = self.world.now.unix_timestamp();
-        let valid = || (self.files.values()).filter(|it| it.held.not_after.unwrap().seconds >= now);
+        let valid =
+            || (self.files.values()).filter(|files| files.held.not_after.unwrap().seconds >= now);
         let verifies = |one: &Files, other: &Files| {
             other.chains_to.iter().any(|root| one.bundle.contains(root))
         };

@@ -66,13 +66,15 @@ impl ImageLookup {
     pub fn credentials(&self, state: &State) -> Option<Zeroizing<String>> {
         let service = state.service(&self.service_id)?;
         let specs = [
-            service.spec.as_ref().and_then(|it| it.task.as_deref()),
+            service.spec.as_ref().and_then(|spec| spec.task.as_deref()),
             state.task(&self.task_id)?.spec.as_deref(),
         ];
         let specs = specs.into_iter().flatten();
         specs
-            .filter(|it| it.container.as_ref().map(|it| &it.image) == Some(&self.image.image))
-            .find_map(|it| state.registry_auth(it))
+            .filter(|spec| {
+                spec.container.as_ref().map(|container| &container.image) == Some(&self.image.image)
+            })
+            .find_map(|spec| state.registry_auth(spec))
     }
 
     /// Returns what to store in the task, or `None` if the lookup has failed again. `found` has the
@@ -84,7 +86,7 @@ impl ImageLookup {
         let mut check = ImageCheck::default();
         match found {
             Ok(variants) => {
-                let times = variants.iter().map(|it| self.time_to_fail(it));
+                let times = variants.iter().map(|check| self.time_to_fail(check));
                 let millis = times.max().unwrap_or_default().whole_milliseconds();
                 check.millis = millis.try_into().unwrap_or(u64::MAX);
             }
@@ -145,8 +147,8 @@ pub(super) fn stored_check(task: &Task) -> Option<&ImageCheck> {
 
 /// Returns how long a task's health check can take to fail, if its image has been read.
 pub(super) fn image_check_millis(task: &Task) -> Option<u64> {
-    let check = stored_check(task).filter(|it| it.problem.is_empty());
-    check.map(|it| it.millis)
+    let check = stored_check(task).filter(|check| check.problem.is_empty());
+    check.map(|check| check.millis)
 }
 
 /// Returns true if a task's image is pinned to a digest. Without a digest, the image on the node
@@ -157,11 +159,11 @@ pub(super) fn is_pinned(task: &Task) -> bool {
 
 /// Returns true if a container's health check depends on settings in its image.
 fn depends_on_image(container: &ContainerSpec) -> bool {
-    let is_complete = container.healthcheck.as_ref().is_some_and(|it| {
-        let has_times = [it.interval, it.timeout]
+    let is_complete = container.healthcheck.as_ref().is_some_and(|check| {
+        let has_times = [check.interval, check.timeout]
             .iter()
-            .all(|it| it.as_ref().is_some_and(is_set));
-        it.test.first().is_some_and(|it| it == "NONE") || it.retries > 0 && has_times
+            .all(|duration| duration.as_ref().is_some_and(is_set));
+        check.test.first().is_some_and(|test| test == "NONE") || check.retries > 0 && has_times
     });
     !is_complete && !is_host_image(&container.image)
 }
@@ -189,7 +191,7 @@ pub(super) fn plan_image_lookups(
 ) {
     let mut copies = BTreeMap::new();
     let tasks = state.tasks_of_service(&service.id);
-    for task in tasks.filter(|it| image_check_millis(it).is_none()) {
+    for task in tasks.filter(|task| image_check_millis(task).is_none()) {
         let is_urgent = is_urgent(task);
         let is_early = is_pinned(task)
             && !is_final(task)
@@ -200,7 +202,7 @@ pub(super) fn plan_image_lookups(
         };
         let source = state.check_source(task);
         let mut known = service.known_checks.iter();
-        match known.find(|it| Some(&it.source) == source.as_ref()) {
+        match known.find(|check| Some(&check.source) == source.as_ref()) {
             Some(_) if copies.len() == MAX_CHANGES => {}
             Some(&KnownCheck { millis, .. }) => {
                 let problem = String::new();
@@ -230,7 +232,7 @@ fn lookup(
     let rules = state.rules();
     let owner = rules.owner(service_name(service));
     let author = state.confining_stack_of_task(service, task);
-    let scope = author.map_or(Scope::All, |it| Scope::Stacks([it.to_owned()].into()));
+    let scope = author.map_or(Scope::All, |stack| Scope::Stacks([stack.to_owned()].into()));
     ImageLookup {
         image: ServiceImage {
             confining_stack: author.map(str::to_owned),
@@ -239,7 +241,7 @@ fn lookup(
             architecture,
             local: state.local_registries(&scope),
         },
-        stack: owner.map(|it| &it.stack).or(label).cloned(),
+        stack: owner.map(|stack| &stack.stack).or(label).cloned(),
         service_id: service.id.clone(),
         task_id: task.id.clone(),
         declared: container.healthcheck.clone().unwrap_or_default(),

@@ -164,7 +164,7 @@ pub fn check_nodes(
                 let message = "its tasks have unsaved values; run `waxseal node returns`";
                 Some((NodeState::Unknown, message))
             }
-            (None, _) if session.is_some_and(|it| !it.open) && awaits_key() => {
+            (None, _) if session.is_some_and(|heartbeat| !heartbeat.open) && awaits_key() => {
                 let message = "its key needs approval; run `waxseal node returns`";
                 Some((NodeState::Unknown, message))
             }

@@ -120,7 +120,7 @@ pub(super) fn trim_history<'a>(
     needed.extend(failures);
     let attempts = tasks.iter().map(|task| attempts_kept(task)).max();
     let surplus = (newest_first.iter().skip(attempts.unwrap_or(1)).rev())
-        .filter(|task| is_over(task) && !needed.iter().any(|it| it.id == task.id))
+        .filter(|task| is_over(task) && !needed.iter().any(|other| other.id == task.id))
         .take(tasks.len() - kept);
     for task in surplus.filter(|task| !awaits_verdict(state, task)) {
         if !changes.has_capacity() {

@@ -56,7 +56,9 @@ pub fn rotation_view<'a>(
 /// Returns the nodes that must confirm that they trust an announced root before any node renews.
 /// Otherwise, they couldn't verify a manager that has renewed.
 pub fn unprepared_nodes<'a>(state: &State, cluster: &Cluster, view: &View<'a>) -> Vec<&'a str> {
-    let announced = cluster.rotation().filter(|it| it.is_announced());
+    let announced = cluster
+        .rotation()
+        .filter(|rotation| rotation.is_announced());
     let (Some(rotation), Some(options)) = (announced, view.rotation) else {
         return Vec::new();
     };
@@ -69,7 +71,7 @@ pub fn unprepared_nodes<'a>(state: &State, cluster: &Cluster, view: &View<'a>) -
             return false;
         };
         let held = node.description().tls_info.as_ref();
-        let has_root = held.is_some_and(|it| lists_root(&it.trust_root, &rotation.ca_cert));
+        let has_root = held.is_some_and(|tls| lists_root(&tls.trust_root, &rotation.ca_cert));
         let is_awaited = match member.contact {
             Contact::Here => !is_over || view.now < options.started_at + MIN_ANNOUNCEMENT,
             // The operator agreed to leave behind the nodes that were offline at the start.
@@ -84,7 +86,7 @@ pub fn unprepared_nodes<'a>(state: &State, cluster: &Cluster, view: &View<'a>) -
         .members
         .iter()
         .filter(is_unprepared)
-        .map(|it| it.node_id))
+        .map(|member| member.node_id))
     .collect()
 }
 

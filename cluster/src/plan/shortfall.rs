@@ -102,7 +102,7 @@ pub fn shortfall<'a>(
     };
     let available = slots.len() - causes.len();
     let changed = opt_date_time(service.meta().updated_at.as_ref());
-    let cause = causes.into_iter().max_by_key(|it| it.rank());
+    let cause = causes.into_iter().max_by_key(|cause| cause.rank());
     (available < desired).then(|| Shortfall {
         desired,
         available,
@@ -125,10 +125,12 @@ fn slots<'a>(state: &'a State, service: &Service) -> BTreeMap<(u64, &'a str), Ve
     if is_global {
         slots.retain(|(_, node), tasks| {
             // A paused node keeps its task, but doesn't get another.
-            let newest = tasks.iter().max_by_key(|it| created_at(it));
-            let has_task = newest.is_some_and(|it| is_wanted(it) || exited_on_its_own(it));
+            let newest = tasks.iter().max_by_key(|task| created_at(task));
+            let has_task = newest.is_some_and(|task| is_wanted(task) || exited_on_its_own(task));
             let node = state.node(node);
-            node.is_some_and(|it| (takes_new_tasks(it) || has_task) && is_eligible(service, it))
+            node.is_some_and(|node| {
+                (takes_new_tasks(node) || has_task) && is_eligible(service, node)
+            })
         });
     }
     for tasks in slots.values_mut() {
@@ -147,16 +149,17 @@ pub fn stalled_update<'a>(
     use ShortfallCause::{Failing, Stalled, Unscheduled};
     use update_status::State::{RollbackStarted, Updating};
     let status = service.update_status.as_ref();
-    let status = status.filter(|it| matches!(it.state(), Updating | RollbackStarted))?;
+    let status = status.filter(|status| matches!(status.state(), Updating | RollbackStarted))?;
     let started_at = opt_date_time(status.started_at.as_ref())?;
     slots(state, service).into_values().find_map(|mut tasks| {
-        tasks.retain(|it| {
-            created_at(it) >= started_at || is_wanted(it) && observed_state(it) < TaskState::Running
+        tasks.retain(|task| {
+            created_at(task) >= started_at
+                || is_wanted(task) && observed_state(task) < TaskState::Running
         });
         // A task that failed with a secret's withdrawn version isn't attempted again.
-        tasks.retain(|it| !held_withdrawn_version(state, it) || is_wanted(it));
+        tasks.retain(|task| !held_withdrawn_version(state, task) || is_wanted(task));
         slot_cause(state, service, &tasks, now)
-            .filter(|it| matches!(it, Stalled | Unscheduled(_) | Failing(_)))
+            .filter(|cause| matches!(cause, Stalled | Unscheduled(_) | Failing(_)))
     })
 }
 
@@ -164,15 +167,15 @@ pub fn stalled_update<'a>(
 /// every slot has a task with the current spec, and the only tasks that exited were meant to.
 pub fn has_only_finished(state: &State, service: &Service) -> bool {
     let status = service.update_status.as_ref();
-    let started_at = status.and_then(|it| opt_date_time(it.started_at.as_ref()));
+    let started_at = status.and_then(|status| opt_date_time(status.started_at.as_ref()));
     let slots = slots(state, service);
-    let mut new = (slots.values().flatten()).filter(|it| Some(created_at(it)) >= started_at);
+    let mut new = (slots.values().flatten()).filter(|task| Some(created_at(task)) >= started_at);
     let newest = || slots.values().filter_map(|tasks| tasks.last());
-    !new.any(|it| has_failed(it))
-        && newest().any(|it| observed_state(it) == TaskState::Complete)
-        && newest().all(|it| {
-            is_current(service, it, state.node(&it.node_id).map(AsRef::as_ref))
-                && !is_replaced(state, service, it)
+    !new.any(|task| has_failed(task))
+        && newest().any(|task| observed_state(task) == TaskState::Complete)
+        && newest().all(|task| {
+            is_current(service, task, state.node(&task.node_id).map(AsRef::as_ref))
+                && !is_replaced(state, service, task)
         })
 }
 
@@ -187,7 +190,7 @@ fn slot_cause<'a>(
     if is_job(service)
         && tasks
             .iter()
-            .any(|it| observed_state(it) == TaskState::Complete)
+            .any(|task| observed_state(task) == TaskState::Complete)
     {
         return None;
     }
@@ -195,16 +198,16 @@ fn slot_cause<'a>(
         let node = state.node(&task.node_id);
         is_wanted(task)
             && observed_state(task) == TaskState::Running
-            && node.is_some_and(|it| node_state(it) != NodeState::Down)
+            && node.is_some_and(|node| node_state(node) != NodeState::Down)
     };
     if let Some(running) = tasks.iter().find(|task| is_running(task)) {
-        let mut crashes = latest_failures(tasks).take_while(|it| !was_interrupted(it));
+        let mut crashes = latest_failures(tasks).take_while(|task| !was_interrupted(task));
         let (failure, earlier) = (crashes.next()?, crashes.next()?);
         // With `start-first`, a task isn't to blame for the failures of its replacements.
         if created_at(failure) > created_at(running) {
             return None;
         }
-        stable_at(running, failure).filter(|it| now < *it)?;
+        stable_at(running, failure).filter(|at| now < *at)?;
         if run_time(failure) < SLOW_LOOP_PERIOD {
             return Some(ShortfallCause::Restarting(failure));
         }
@@ -236,10 +239,10 @@ fn slot_cause<'a>(
 fn latest_failures<'a>(tasks: &[&'a Task]) -> impl Iterator<Item = &'a Task> {
     let ended = (tasks.iter().rev().copied()).skip_while(|task| !is_final(task) && is_wanted(task));
     // The version also changes with the service's labels, which don't affect its tasks.
-    let is_alike = |it: &Task| {
-        tasks
-            .last()
-            .is_some_and(|newest| it.spec_version == newest.spec_version || it.spec == newest.spec)
+    let is_alike = |task: &Task| {
+        tasks.last().is_some_and(|newest| {
+            task.spec_version == newest.spec_version || task.spec == newest.spec
+        })
     };
     ended.take_while(move |task| is_alike(task) && has_failed(task))
 }
@@ -247,7 +250,7 @@ fn latest_failures<'a>(tasks: &[&'a Task]) -> impl Iterator<Item = &'a Task> {
 /// Returns the time at which a running task is considered stable, if `failure` may be part of a
 /// crash loop.
 fn stable_at(running: &Task, failure: &Task) -> Option<OffsetDateTime> {
-    let period = Some(run_time(failure)).filter(|it| *it < MAX_LOOP_PERIOD)?;
+    let period = Some(run_time(failure)).filter(|duration| *duration < MAX_LOOP_PERIOD)?;
     let since = opt_date_time(running.running_since.as_ref())?;
     Some(since.saturating_add(STABLE_AFTER.max(period * 2)))
 }
@@ -261,8 +264,8 @@ pub(super) fn crash_evidence<'a>(
     let failures: Vec<_> = latest_failures(tasks).take(2).collect();
     // With `start-first`, an older task keeps running while its replacements fail.
     let running = (tasks.iter().rev())
-        .find(|it| is_wanted(it))
-        .filter(|it| observed_state(it) == TaskState::Running);
+        .find(|task| is_wanted(task))
+        .filter(|task| observed_state(task) == TaskState::Running);
     match running
         .zip(failures.first())
         .map(|(it, failure)| stable_at(it, failure))
@@ -311,7 +314,9 @@ pub(super) fn has_failed(task: &Task) -> bool {
         (TaskState::Failed | TaskState::Rejected, _) => true,
         (TaskState::Complete, delay) => {
             matches!(health, ExitHealth::Unhealthy | ExitHealth::Stopped)
-                || delay.map_or(run_time(task) >= SERVER_RUN_TIME, |it| it <= DEFAULT_DELAY)
+                || delay.map_or(run_time(task) >= SERVER_RUN_TIME, |duration| {
+                    duration <= DEFAULT_DELAY
+                })
                 || !task.endpoint().ports.is_empty()
         }
         _ => false,
@@ -328,7 +333,7 @@ mod tests {
 
     fn summary(world: &World, id: &str) -> String {
         let found = shortfall(&world.state, world.service(id), world.now);
-        found.map_or_else(String::new, |it| {
+        found.map_or_else(String::new, |shortfall| {
             let cause = [
                 "finished",
                 "starting",
@@ -338,8 +343,8 @@ mod tests {
                 "unscheduled",
                 "failing",
             ];
-            let cause = cause[usize::from(it.cause.rank())];
-            format!("{}/{} {cause}", it.available, it.desired)
+            let cause = cause[usize::from(shortfall.cause.rank())];
+            format!("{}/{} {cause}", shortfall.available, shortfall.desired)
         })
     }
 
@@ -519,7 +524,7 @@ mod tests {
     #[test]
     fn a_lost_node_leaves_a_replica_missing_but_not_a_global_task() {
         let mut world = World::with_nodes(1);
-        let ids = [replicated("web", 1), global("agent")].map(|it| world.add_service(it));
+        let ids = [replicated("web", 1), global("agent")].map(|spec| world.add_service(spec));
         world.run();
         world.set_node_state("n1", NodeState::Down);
         world.run();
@@ -532,7 +537,11 @@ mod tests {
         let id = world.add_service(replicated_job("migrate", 2, 2));
         world.run();
         assert_eq!(summary(&world, &id), "");
-        let tasks: Vec<_> = world.wanted(&id).iter().map(|it| it.id.clone()).collect();
+        let tasks: Vec<_> = world
+            .wanted(&id)
+            .iter()
+            .map(|task| task.id.clone())
+            .collect();
         world.report(&tasks[0], TaskState::Complete);
         world.report(&tasks[1], TaskState::Failed);
         assert_eq!(summary(&world, &id), "1/2 failing");

@@ -125,7 +125,7 @@ impl World {
                 ..self
                     .state
                     .node(id)
-                    .and_then(|it| it.status.clone())
+                    .and_then(|node| node.status.clone())
                     .unwrap_or_default()
             }),
             ..NodeObservation::default()
@@ -198,7 +198,7 @@ impl World {
                 if update
                     .update_status
                     .as_ref()
-                    .is_some_and(|it| it.completed_at.is_some())
+                    .is_some_and(|status| status.completed_at.is_some())
                 {
                     completed.push(id.clone());
                 }

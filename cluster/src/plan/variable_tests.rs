@@ -97,10 +97,10 @@ fn an_invalid_label_is_explained_without_any_value() {
         ("waxseal.env.A", "conf", "the targets are"),
         ("waxseal.env.A", "", "the targets are"),
     ] {
-        let error = rejection(&world, &spec(|it| label(it, key, value)));
+        let error = rejection(&world, &spec(|spec| label(spec, key, value)));
         assert!(error.contains(expected), "{key}: {error}");
     }
-    let many = spec(|it| (0..256).for_each(|n| label(it, &format!("{LABEL}{n}"), "pw")));
+    let many = spec(|spec| (0..256).for_each(|n| label(spec, &format!("{LABEL}{n}"), "pw")));
     assert!(rejection(&world, &many).contains("at most 256"));
 }
 
@@ -108,24 +108,30 @@ fn an_invalid_label_is_explained_without_any_value() {
 fn settings_that_would_defeat_a_variable_are_rejected() {
     let world = world();
     let rejected = |change: &dyn Fn(&mut ContainerSpec), expected: &str| {
-        let error = rejection(&world, &spec(|it| change(container(it))));
+        let error = rejection(&world, &spec(|spec| change(container(spec))));
         assert!(error.contains(expected), "{error}");
     };
     for entry in ["PASSWORD=hunter2", "PASSWORD"] {
-        rejected(&|it| it.env = vec![entry.into()], "--env-rm PASSWORD");
+        rejected(
+            &|container| container.env = vec![entry.into()],
+            "--env-rm PASSWORD",
+        );
     }
     rejected(
-        &|it| it.env = vec!["WAXSEAL_SECRET_ENV=".into()],
+        &|container| container.env = vec!["WAXSEAL_SECRET_ENV=".into()],
         "is reserved",
     );
-    let file = |it: &mut ContainerSpec| {
-        it.image = "app".into();
-        it.secrets[1].file.as_mut().unwrap().name = "/usr/sbin".into();
+    let file = |container: &mut ContainerSpec| {
+        container.image = "app".into();
+        container.secrets[1].file.as_mut().unwrap().name = "/usr/sbin".into();
     };
     rejected(&file, "could hide /sbin/docker-init");
-    rejected(&|it| it.secrets.clear(), "the service has no secrets");
     rejected(
-        &|it| it.labels = [(LABEL.into(), "hunter2".into())].into(),
+        &|container| container.secrets.clear(),
+        "the service has no secrets",
+    );
+    rejected(
+        &|container| container.labels = [(LABEL.into(), "hunter2".into())].into(),
         "deploy.labels",
     );
     for target in [
@@ -141,9 +147,9 @@ fn settings_that_would_defeat_a_variable_are_rejected() {
         "/var/run/secrets",
         "/usr/sbin/docker-init/.",
     ] {
-        let mount = |it: &mut ContainerSpec| {
-            it.image = "app".into();
-            it.mounts = vec![Mount {
+        let mount = |container: &mut ContainerSpec| {
+            container.image = "app".into();
+            container.mounts = vec![Mount {
                 target: target.into(),
                 ..Mount::default()
             }];
@@ -156,9 +162,9 @@ fn settings_that_would_defeat_a_variable_are_rejected() {
         "/usr/local/bin",
         "/data-{{.Task.Slot}}",
     ] {
-        let spec = spec(|it| {
-            container(it).image = "app".into();
-            container(it).mounts = vec![Mount {
+        let spec = spec(|spec| {
+            container(spec).image = "app".into();
+            container(spec).mounts = vec![Mount {
                 target: target.into(),
                 ..Mount::default()
             }];
@@ -169,9 +175,9 @@ fn settings_that_would_defeat_a_variable_are_rejected() {
         );
     }
     for target in ["a,b", "{{a"] {
-        let odd = spec(|it| {
-            label(it, LABEL, target);
-            container(it).secrets[0].file.as_mut().unwrap().name = target.into();
+        let odd = spec(|spec| {
+            label(spec, LABEL, target);
+            container(spec).secrets[0].file.as_mut().unwrap().name = target.into();
         });
         assert!(rejection(&world, &odd).contains("choose another target"));
     }
@@ -179,7 +185,7 @@ fn settings_that_would_defeat_a_variable_are_rejected() {
 
 #[test]
 fn an_unusable_value_blocks_only_a_new_variable_of_a_client_that_sees_the_secret() {
-    let (mut world, spec) = (world(), spec(|it| label(it, LABEL, "/run/secrets/pw")));
+    let (mut world, spec) = (world(), spec(|spec| label(spec, LABEL, "/run/secrets/pw")));
     let too_large = b"hunter2 ".repeat(MAX_VALUE_BYTES / 8 + 1);
     for (data, expected) in [(&b"hunter2\0"[..], "a NUL byte"), (&too_large, "127 KiB")] {
         update(&mut world, "pw", data);
@@ -243,11 +249,11 @@ fn an_upgrade_does_not_replace_tasks_whose_labels_were_ignored() {
     for (first, later) in [("pw", "pw"), ("other", "other"), ("pw", "other")] {
         let mut world = world();
         set_level(&mut world, VARIABLES_LEVEL - 1);
-        world.add_service(spec(|it| label(it, LABEL, first)));
+        world.add_service(spec(|spec| label(spec, LABEL, first)));
         world.run();
         let task = world.only("web");
         assert!(task.variables.is_empty());
-        world.change_service("web", |it| label(it, LABEL, later));
+        world.change_service("web", |spec| label(spec, LABEL, later));
         set_level(&mut world, VARIABLES_LEVEL);
         world.run_for(Duration::MINUTE);
         assert_eq!(world.only("web").id, task.id);
@@ -257,10 +263,15 @@ fn an_upgrade_does_not_replace_tasks_whose_labels_were_ignored() {
 #[test]
 fn a_task_does_not_start_if_its_label_was_never_checked() {
     let mut world = world();
-    world.add_service(spec(|it| label(it, LABEL, "other")));
+    world.add_service(spec(|spec| label(spec, LABEL, "other")));
     world.run();
-    let mut statuses = world.state.tasks().map(|it| it.status.as_ref().unwrap());
-    assert!(statuses.any(|it| it.state() == TaskState::Rejected && it.err.contains(LABEL)));
+    let mut statuses = world
+        .state
+        .tasks()
+        .map(|task| task.status.as_ref().unwrap());
+    assert!(
+        statuses.any(|status| status.state() == TaskState::Rejected && status.err.contains(LABEL))
+    );
     assert_eq!(world.running("web"), 0);
 }
 
@@ -325,12 +336,12 @@ fn other_files_change_in_place_until_a_variable_is_outdated() {
         ("", true, DeliveryState::Unable),
     ] {
         let mut world = world();
-        world.add_service(spec(|it| {
+        world.add_service(spec(|spec| {
             if !mode.is_empty() {
-                label(it, "waxseal.secrets", mode);
+                label(spec, "waxseal.secrets", mode);
             }
             if is_job {
-                it.mode = replicated_job("web", 1, 1).mode;
+                spec.mode = replicated_job("web", 1, 1).mode;
             }
         }));
         world.settle();

@@ -30,7 +30,7 @@ impl GeneratedValue {
     /// Returns true if the driver could have produced this data with some combination of options.
     pub(crate) fn could_be(data: &[u8]) -> bool {
         // A migration uses this function, so keep the limits of feature level 13.
-        (8..=1024).contains(&data.len()) && data.iter().all(|it| BASE64.contains(it))
+        (8..=1024).contains(&data.len()) && data.iter().all(|byte| BASE64.contains(byte))
     }
 
     /// Generates a value. `fill` must supply secret random bytes.
@@ -69,24 +69,26 @@ impl State {
     pub fn next_rotation(&self, secret: &Secret) -> Option<i64> {
         let period = secret.origin.as_ref()?.generated()?.rotate_secs;
         let history = secret.history.as_deref();
-        let versions = history.into_iter().flat_map(|it| &it.versions);
+        let versions = history.into_iter().flat_map(|history| &history.versions);
         let starts = [
             secret.meta().created_at,
-            history.and_then(|it| it.chosen_at()),
+            history.and_then(|history| history.chosen_at()),
             secret.origin.as_ref()?.changed_at,
             self.history_gap(),
         ];
-        let starts = starts.into_iter().chain(versions.map(|it| it.created_at));
-        let start = starts.flatten().map(|it| it.seconds).max()?;
+        let starts = starts
+            .into_iter()
+            .chain(versions.map(|version| version.created_at));
+        let start = starts.flatten().map(|at| at.seconds).max()?;
         (period != 0).then(|| start.saturating_add_unsigned(period))
     }
 
     /// Returns the retained values, ordered by name.
     pub fn retained_values(&self) -> impl Iterator<Item = RetainedName<'_>> {
-        self.sources.retained.values().map(|it| RetainedName {
-            name: &it.name,
-            removed_at: it.removed_at,
-            until: self.retained_until(it.removed_at),
+        self.sources.retained.values().map(|retained| RetainedName {
+            name: &retained.name,
+            removed_at: retained.removed_at,
+            until: self.retained_until(retained.removed_at),
         })
     }
 

@@ -37,9 +37,11 @@ impl State {
     pub fn source_health(&self, reports: &Reports) -> BTreeMap<String, SourceHealth> {
         let sources = self.sources();
         let mut all: BTreeMap<_, _> = sources
-            .map(|it| (it.name.clone(), SourceHealth::default()))
+            .map(|source| (source.name.clone(), SourceHealth::default()))
             .collect();
-        let rank = |it: &RefreshReport| Some((it.is_failing(), instant(it.failed_at.as_ref()?)));
+        let rank = |report: &RefreshReport| {
+            Some((report.is_failing(), instant(report.failed_at.as_ref()?)))
+        };
         for (secret, origin) in self.secrets_with_origin() {
             let Some(health) = all.get_mut(origin.driver_name()) else {
                 continue;

@@ -74,7 +74,7 @@ impl SecretKeys {
     /// a secret key that was pasted by mistake.
     pub fn remove_sealing_key(&mut self, public_key: &str) -> Result<(), Refusal> {
         let mut keys = self.sealing_keys.iter();
-        match keys.position(|it| it.public_key == public_key) {
+        match keys.position(|key| key.public_key == public_key) {
             None => Err(
                 Refusal::invalid("this is not one of the cluster's sealing keys")
                     .hint("run `waxseal secret seal-key --all` to list them"),
@@ -124,8 +124,8 @@ impl SecretKeys {
     pub fn public_login_keys(&self) -> [String; 2] {
         [&self.login_key, &self.next_login_key].map(|key| {
             let key = key.as_ref();
-            let public = key.and_then(|it| JwtPublicKey::from_der(&it.public_key));
-            public.map(|it| it.to_pem()).unwrap_or_default()
+            let public = key.and_then(|key| JwtPublicKey::from_der(&key.public_key));
+            public.map(|key| key.to_pem()).unwrap_or_default()
         })
     }
 
@@ -187,7 +187,7 @@ impl State {
         // The errors below put the name in a suggested command.
         waxseal_secrets::check_name(name).map_err(|error| Refusal::invalid(error.to_string()))?;
         let keys = self.secret_keys()?.sealing_keys.iter();
-        let keys: Vec<_> = keys.filter_map(|it| it.secret.as_array()).collect();
+        let keys: Vec<_> = keys.filter_map(|key| key.secret.as_array()).collect();
         let mut value = sealed_file::open(data, name, &keys)
             .map_err(|error| Refusal::invalid(error.to_string()))?;
         wipe(data);

@@ -180,7 +180,7 @@ impl World {
     }
 
     fn finish_fetch(&mut self, (before, value): (Arc<Secret>, u8), force: bool) {
-        let is_current = self.secret().is_some_and(|it| it == before);
+        let is_current = self.secret().is_some_and(|secret| secret == before);
         let expected = self.expected.as_ref().filter(|_| is_current);
         if let Some(expected) = expected {
             let comparison = match (expected.last_supplied == [value], expected.value == [value]) {
@@ -215,17 +215,22 @@ impl World {
         let id = self
             .expected
             .as_ref()
-            .map(|it| it.id.clone())
+            .map(|expected| expected.id.clone())
             .unwrap_or_default();
         let change = |change| Op::ChangeVersions(versions(&id, change));
         match event {
             Event::Deploy(supplier, file) => self.deploy(supplier, file),
             Event::StoreChanges(value) => self.store = value,
             Event::StartFetch => {
-                let is_sourced =
-                    |it: &Arc<Secret>| it.origin.as_ref().is_some_and(|it| it.sourced().is_some());
+                let is_sourced = |secret: &Arc<Secret>| {
+                    secret
+                        .origin
+                        .as_ref()
+                        .is_some_and(|origin| origin.sourced().is_some())
+                };
                 let secret = self.secret().filter(is_sourced);
-                self.fetches.extend(secret.map(|it| (it, self.store)));
+                self.fetches
+                    .extend(secret.map(|secret| (secret, self.store)));
             }
             Event::FinishFetch(is_newest, force) => {
                 if let Some(last) = self.fetches.len().checked_sub(1) {
@@ -240,7 +245,7 @@ impl World {
                 );
                 self.expected
                     .iter_mut()
-                    .for_each(|it| it.value = vec![value]);
+                    .for_each(|expected| expected.value = vec![value]);
             }
             // Another model checks which version a rollback selects.
             Event::Rollback => {
@@ -257,10 +262,12 @@ impl World {
             }
             Event::ManyUpdates => {
                 // Another test covers the limit of 100 versions.
-                if self
-                    .secret()
-                    .is_some_and(|it| it.history.as_ref().is_none_or(|it| it.versions.len() < 40))
-                {
+                if self.secret().is_some_and(|secret| {
+                    secret
+                        .history
+                        .as_ref()
+                        .is_none_or(|history| history.versions.len() < 40)
+                }) {
                     (10..21).for_each(|value| self.step(Event::Update(value)));
                 }
             }
@@ -299,7 +306,7 @@ impl World {
                 if let Some(it) = self
                     .expected
                     .take()
-                    .filter(|it| it.supplier == Supplier::Generator)
+                    .filter(|expected| expected.supplier == Supplier::Generator)
                 {
                     let lost = self.retained.replace((it.value, self.now + RETENTION_SECS));
                     assert_eq!(lost, None);
@@ -332,12 +339,15 @@ impl World {
         let current = snapshot
             .secrets
             .iter()
-            .map(|it| &it.spec.as_ref().unwrap().data);
-        let earlier = snapshot.earlier_versions.iter().map(|it| &it.data);
+            .map(|secret| &secret.spec.as_ref().unwrap().data);
+        let earlier = snapshot
+            .earlier_versions
+            .iter()
+            .map(|version| &version.data);
         let retained = snapshot
             .retained_values
             .iter()
-            .flat_map(|it| it.earlier.values().chain([&it.data]));
+            .flat_map(|value| value.earlier.values().chain([&value.data]));
         current.chain(earlier).chain(retained).cloned().collect()
     }
 
@@ -345,12 +355,18 @@ impl World {
         if let Some(it) = self
             .expected
             .as_ref()
-            .filter(|it| it.supplier == Supplier::Generator)
+            .filter(|expected| expected.supplier == Supplier::Generator)
         {
             self.protected.entry(it.value.clone()).or_insert(self.now);
         }
-        let retained = self.state.retained(NAME).and_then(|it| it.history.as_ref());
-        assert!(retained.is_none_or(|it| it.deployed_in == 0 && it.reverted_at.is_none()));
+        let retained = self
+            .state
+            .retained(NAME)
+            .and_then(|retained| retained.history.as_ref());
+        assert!(
+            retained
+                .is_none_or(|history| history.deployed_in == 0 && history.reverted_at.is_none())
+        );
         let stored = self.stored_values();
         for value in self.protected.keys() {
             assert!(stored.contains(value), "4: {value:?} was lost");
@@ -361,14 +377,17 @@ impl World {
         }
         let value = self
             .secret()
-            .map(|it| self.state.secret_payload(&it.id).unwrap().to_vec());
-        assert_eq!(value.as_ref(), self.expected.as_ref().map(|it| &it.value));
-        let retained = self.state.retained_values().map(|it| it.until);
+            .map(|secret| self.state.secret_payload(&secret.id).unwrap().to_vec());
+        assert_eq!(
+            value.as_ref(),
+            self.expected.as_ref().map(|expected| &expected.value)
+        );
+        let retained = self.state.retained_values().map(|retained| retained.until);
         assert!(retained.eq(self.retained.iter().map(|(_, until)| *until)));
         let is_refreshed = self
             .expected
             .as_ref()
-            .is_some_and(|it| it.supplier != Supplier::File);
+            .is_some_and(|expected| expected.supplier != Supplier::File);
         assert_eq!(self.state.refresh_groups().len(), usize::from(is_refreshed));
     }
 }

@@ -18,19 +18,19 @@ impl Secret {
     pub fn uses_generate(&self) -> bool {
         self.origin
             .as_ref()
-            .is_some_and(|it| it.generated().is_some())
+            .is_some_and(|origin| origin.generated().is_some())
     }
 
     /// Returns true if this version counts as a generated value.
     pub fn is_generated_version(&self, number: u64) -> bool {
         let record = self.history().version(number);
-        self.uses_generate() || record.is_some_and(|it| it.was_generated)
+        self.uses_generate() || record.is_some_and(|version| version.was_generated)
     }
 
     /// Returns true if any kept version counts as a generated value.
     pub fn has_generated_values(&self) -> bool {
         let mut versions = self.history().versions.iter();
-        self.uses_generate() || versions.any(|it| it.was_generated)
+        self.uses_generate() || versions.any(|version| version.was_generated)
     }
 }
 
@@ -48,7 +48,7 @@ impl State {
     ) {
         let generated: Vec<_> = history
             .numbers()
-            .filter(|it| secret.is_generated_version(*it))
+            .filter(|version| secret.is_generated_version(*version))
             .collect();
         let Some(oldest) = generated.first().filter(|_| self.has_safe_secrets()) else {
             return;
@@ -62,9 +62,11 @@ impl State {
         }
         let mut kept = history.versions.len() - surplus.len();
         surplus.retain(|number| {
-            let since = history.version(*number).and_then(|it| it.surplus_since);
+            let since = history
+                .version(*number)
+                .and_then(|version| version.surplus_since);
             let stays = kept < MAX_VERSIONS
-                && since.is_some_and(|it| now.seconds < self.retained_until(it));
+                && since.is_some_and(|at| now.seconds < self.retained_until(at));
             kept += usize::from(stays);
             !stays
         });
@@ -73,7 +75,7 @@ impl State {
     /// Returns the end of a retention period, in seconds since the Unix epoch. The period starts
     /// again after a restore, whose purpose may be to recover this value.
     pub(crate) fn retained_until(&self, since: Timestamp) -> i64 {
-        let restored_at = self.history_gap().map_or(i64::MIN, |it| it.seconds);
+        let restored_at = self.history_gap().map_or(i64::MIN, |at| at.seconds);
         since
             .seconds
             .max(restored_at)
@@ -83,7 +85,7 @@ impl State {
     /// Returns the sorted names of the live and removed secrets that have a generated value that no
     /// backup contains.
     pub fn generated_without_backup(&self) -> Vec<&str> {
-        let backup_version = self.cluster().map_or(0, |it| it.backup_version);
+        let backup_version = self.cluster().map_or(0, |cluster| cluster.backup_version);
         let backup_at = self.last_backup_at().as_ref().map(micros);
         let is_missing = |generated_in: u64, at: Option<Timestamp>| match generated_in {
             // Only the time is known for values that were generated below feature level 15.
@@ -100,10 +102,10 @@ impl State {
             .sources
             .retained
             .values()
-            .filter(|it| is_missing(it.generated_in, Some(it.removed_at)));
+            .filter(|retained| is_missing(retained.generated_in, Some(retained.removed_at)));
         let mut names: Vec<_> = live
-            .map(|it| secret_name(it))
-            .chain(removed.map(|it| it.name.as_str()))
+            .map(|secret| secret_name(secret))
+            .chain(removed.map(|retained| retained.name.as_str()))
             .collect();
         names.sort_unstable();
         names

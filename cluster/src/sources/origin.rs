@@ -35,8 +35,8 @@ const FORMATS: [(Format, &str); 3] = [
 /// Returns [`Refusal::Invalid`]. The message never includes the value of an unknown option, which
 /// could be a credential for a plugin.
 pub fn take_origin(spec: &mut SecretSpec) -> Result<Option<SecretOrigin>, Refusal> {
-    let driver = spec.driver.take_if(|it| !it.name.is_empty());
-    let Some(Driver { name, mut options }) = driver.map(|it| *it) else {
+    let driver = spec.driver.take_if(|driver| !driver.name.is_empty());
+    let Some(Driver { name, mut options }) = driver.map(|driver| *driver) else {
         return Ok(None);
     };
     if !spec.data.is_empty() {
@@ -98,11 +98,11 @@ fn generated_value(options: &mut BTreeMap<String, String>) -> Result<GeneratedVa
         known.map(|(format, _)| *format)
     })?;
     let length = take(options, "length", "8 to 1024 characters", |text| {
-        text.parse().ok().filter(|it| LENGTHS.contains(it))
+        text.parse().ok().filter(|text| LENGTHS.contains(text))
     })?;
     let expected = "a duration from 1m to 3650d, such as 720h";
     let rotate_secs = take(options, "rotate", expected, |text| {
-        Some(parse_duration(text)?.as_secs()).filter(|it| ROTATION_SECS.contains(it))
+        Some(parse_duration(text)?.as_secs()).filter(|secs| ROTATION_SECS.contains(secs))
     })?;
     let length = length.unwrap_or(DEFAULT_LENGTH);
     // Programs decode these formats, which fails if the text ends in the middle of a byte.
@@ -144,7 +144,8 @@ impl SecretOrigin {
 
     /// Returns the name of the source, or [`GENERATE_DRIVER`].
     pub fn driver_name(&self) -> &str {
-        self.sourced().map_or(GENERATE_DRIVER, |it| &it.source)
+        self.sourced()
+            .map_or(GENERATE_DRIVER, |value| &value.source)
     }
 
     /// Returns a driver that [`take_origin`] converts back to this origin.
@@ -207,5 +208,5 @@ pub(super) fn is_plain_path(path: &str) -> bool {
         && !path.starts_with('-')
         && !path.contains("..")
         // The names of AWS parameters start with a slash.
-        && (path.strip_prefix('/').unwrap_or(path).split('/')).all(|it| !matches!(it, "" | "."))
+        && (path.strip_prefix('/').unwrap_or(path).split('/')).all(|part| !matches!(part, "" | "."))
 }

@@ -45,7 +45,9 @@ impl State {
     ) -> Option<StoreRevision> {
         let mut new = read.filter(|_| self.has_safe_secrets())?.clone();
         let known = origin.revision.as_ref();
-        if let Some(known) = known.filter(|it| it.mount == new.mount && !new.precedes(it)) {
+        if let Some(known) =
+            known.filter(|revision| revision.mount == new.mount && !new.precedes(revision))
+        {
             let latest = known.written_at.max(known.skewed_at);
             new.skewed_at = if latest > new.written_at { latest } else { 0 };
             let is_recreated = new.version <= known.version && new.written_at > known.written_at;

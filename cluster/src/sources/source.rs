@@ -28,9 +28,10 @@ impl SecretSource {
     /// grants.
     pub(crate) fn normalize(&mut self) -> Result<(), Refusal> {
         let name = &self.name;
-        let is_allowed = |it: u8| it.is_ascii_lowercase() || it.is_ascii_digit() || it == b'-';
+        let is_allowed =
+            |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
         if !name.starts_with(|first: char| first.is_ascii_lowercase())
-            || !name.bytes().all(|it| is_allowed(it) || it == b'_')
+            || !name.bytes().all(|byte| is_allowed(byte) || byte == b'_')
             || name.len() > MAX_NAME_BYTES
             || name == GENERATE_DRIVER
         {
@@ -72,7 +73,7 @@ impl SecretSource {
 impl SourceGrant {
     /// Creates a grant in the form that a source stores.
     pub fn new(stack: &str, prefix: &str) -> SourceGrant {
-        let trimmed = prefix.strip_suffix('/').filter(|it| !it.is_empty());
+        let trimmed = prefix.strip_suffix('/').filter(|prefix| !prefix.is_empty());
         SourceGrant {
             stack: stack.to_ascii_lowercase(),
             prefix: trimmed.unwrap_or(prefix).to_owned(),
@@ -114,7 +115,7 @@ impl State {
             )));
         }
         let mut grants = source.grants.iter();
-        if grants.any(|it| it.stack == stack && it.covers(reference)) {
+        if grants.any(|grant| grant.stack == stack && grant.covers(reference)) {
             return Ok(());
         }
         Err(Refusal::denied(format!(

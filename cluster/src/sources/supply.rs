@@ -164,9 +164,9 @@ impl State {
     /// Returns the revisions that secrets in use have read from the same reference.
     pub fn known_revisions(&self, fetch: &Fetch) -> Vec<StoreRevision> {
         let same = self.secrets_with_origin().filter(|(_, origin)| {
-            origin
-                .sourced()
-                .is_some_and(|it| it.reference == fetch.reference && it.source == fetch.source.name)
+            origin.sourced().is_some_and(|value| {
+                value.reference == fetch.reference && value.source == fetch.source.name
+            })
         });
         same.filter(|(secret, _)| self.has_readers(&secret.id))
             .filter_map(|(_, origin)| origin.revision.clone())
@@ -201,11 +201,11 @@ impl State {
             let history = secret.history.as_ref()?;
             history
                 .version(history.last)
-                .filter(|it| !it.problem.is_empty())
+                .filter(|version| !version.problem.is_empty())
         }
         let (history, last) = (secret.history.as_deref()?, rejected(secret)?);
-        let mut others = changed.iter().filter_map(|it| rejected(it));
-        let is_due = others.any(|it| it.began_at() == last.began_at())
+        let mut others = changed.iter().filter_map(|secret| rejected(secret));
+        let is_due = others.any(|version| version.began_at() == last.began_at())
             && bool::from(
                 self.version_data(PayloadId::secret(&secret.id), last.number)?
                     .ct_eq(data),
@@ -221,10 +221,10 @@ impl State {
     /// A deployer can set labels, so a confined stack is determined by the name. Only
     /// administrators can create other secrets.
     fn subject_of(&self, annotations: Option<&Annotations>, origin: &SecretOrigin) -> String {
-        let released = Some(origin.released_stack.as_str()).filter(|it| !it.is_empty());
+        let released = Some(origin.released_stack.as_str()).filter(|stack| !stack.is_empty());
         let confined = self.confined_owner(name_of(annotations)).or(released);
         let stack = confined.or(stack_of(annotations).map(String::as_str));
-        let stack = stack.filter(|it| !it.is_empty());
+        let stack = stack.filter(|stack| !stack.is_empty());
         stack.unwrap_or(CLUSTER_SUBJECT).to_ascii_lowercase()
     }
 

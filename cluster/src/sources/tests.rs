@@ -48,9 +48,11 @@ pub(super) fn sourced(reference: &str) -> SecretOrigin {
 pub(super) fn set_source(state: &State, prefixes: &[&str]) -> Op {
     let mut vault = VaultSource::default();
     vault.secret_id = MARKER.into();
-    let grants = prefixes.iter().map(|it| SourceGrant::new("Shop", it));
+    let grants = prefixes
+        .iter()
+        .map(|prefix| SourceGrant::new("Shop", prefix));
     Op::SetSource(SetSource {
-        expected_version: version_of(state.source("corp").and_then(|it| it.meta.as_ref())),
+        expected_version: version_of(state.source("corp").and_then(|source| source.meta.as_ref())),
         source: Some(SecretSource {
             name: "corp".into(),
             refresh_secs: DEFAULT_REFRESH_SECS,
@@ -200,7 +202,7 @@ fn every_character_of_a_format_is_equally_likely() {
         });
         assert_eq!(value.len(), length);
         for letter in value.iter() {
-            let count = value.iter().filter(|it| *it == letter).count();
+            let count = value.iter().filter(|byte| *byte == letter).count();
             assert_eq!(count, length / letters, "{format}");
         }
     }
@@ -252,7 +254,7 @@ fn a_label_cannot_change_the_subject_of_a_confined_secret() {
         ("blog_db", None, "_cluster"),
     ] {
         let mut named = annotations(name).unwrap();
-        let label = label.map(|it| (crate::versions::STACK_LABEL.to_owned(), it.to_owned()));
+        let label = label.map(|stack| (crate::versions::STACK_LABEL.to_owned(), stack.to_owned()));
         named.labels.extend(label);
         let fetch = state.fetch_for(Some(&named), &sourced("shop/db"));
         assert_eq!(fetch.unwrap().unwrap().subject, subject);
@@ -397,7 +399,10 @@ fn an_import_applies_completely_or_not_at_all() {
     run(&mut state, create_secret("s", "shop_old", b"old")).unwrap();
     let import = |names: &[&str], data: &[u8]| {
         Op::ImportSecrets(ImportSecrets {
-            created: names.iter().map(|it| secret(it, it, b"new")).collect(),
+            created: names
+                .iter()
+                .map(|name| secret(name, name, b"new"))
+                .collect(),
             updated: Some(versions("s", Change::Data(data.into()))),
         })
     };

@@ -20,9 +20,11 @@ pub(crate) struct AccessTables {
 impl AccessTables {
     pub(crate) fn add_to(&self, snapshot: &mut StateSnapshot) {
         snapshot.access_authority = self.authority.as_deref().cloned();
-        snapshot.users = self.users.values().map(|it| User::clone(it)).collect();
+        snapshot.users = self.users.values().map(|user| User::clone(user)).collect();
         let confinements = self.confinements.values();
-        snapshot.confinements = confinements.map(|it| Confinement::clone(it)).collect();
+        snapshot.confinements = confinements
+            .map(|stack| Confinement::clone(stack))
+            .collect();
     }
 
     pub(crate) fn take_from(&mut self, piece: &mut StateSnapshot) {
@@ -79,7 +81,8 @@ impl State {
 
     /// Returns the user with this name. Ignores case.
     pub(crate) fn user_named(&self, name: &str) -> Option<&Arc<User>> {
-        self.users().find(|it| it.name.eq_ignore_ascii_case(name))
+        self.users()
+            .find(|user| user.name.eq_ignore_ascii_case(name))
     }
 
     /// Returns all confined stacks, ordered by name.

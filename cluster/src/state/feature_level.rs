@@ -161,11 +161,11 @@ impl crate::objects::ChangeVersions {
     /// Returns the feature level that these changes need, and what they need it for.
     pub fn required_level(&self) -> (u32, &'static str) {
         let changes = || self.changes.iter();
-        if changes().any(|it| it.replace) {
+        if changes().any(|change| change.replace) {
             (REVOCATION_LEVEL, "replacing tasks to deliver a version")
-        } else if changes().any(|it| it.keep_newer) {
+        } else if changes().any(|change| change.keep_newer) {
             (VARIABLES_LEVEL, "keeping the newer data in tasks")
-        } else if changes().any(|it| it.safe) {
+        } else if changes().any(|change| change.safe) {
             (SAFE_SECRETS_LEVEL, "a safe rollout")
         } else {
             (VERSIONS_LEVEL, "changing the data of a secret or config")

@@ -128,7 +128,7 @@ impl VersionHistory {
         let began = self
             .rolled_back_manually()
             .and_then(VersionRecord::began_at);
-        if began.is_none_or(|it| stamp.time.seconds - it.seconds > DEPLOY_WAIT_SECS) {
+        if began.is_none_or(|at| stamp.time.seconds - at.seconds > DEPLOY_WAIT_SECS) {
             self.deployed_in = 0;
         }
         self.reverted_at.take_if(|_| self.present == self.last);
@@ -146,9 +146,10 @@ impl VersionHistory {
 
     /// Returns the requested version if an operator rolled it back.
     pub(crate) fn rolled_back_manually(&self) -> Option<&VersionRecord> {
-        self.version(self.requested()).filter(|it| {
-            it.rejected_for()
-                .is_some_and(|it| it.cause() == Cause::RolledBack)
+        self.version(self.requested()).filter(|version| {
+            version
+                .rejected_for()
+                .is_some_and(|rejection| rejection.cause() == Cause::RolledBack)
         })
     }
 
@@ -179,14 +180,15 @@ impl VersionHistory {
     /// Returns true if a deploy created a version between `held` and the current one, in either order.
     pub(crate) fn has_deploy_since(&self, held: u64) -> bool {
         let (low, high) = (held.min(self.present), held.max(self.present));
-        (self.versions.iter()).any(|it| it.deployed && low < it.number && it.number <= high)
+        (self.versions.iter())
+            .any(|version| version.deployed && low < version.number && version.number <= high)
     }
 
     /// Returns true if a task that has `held` must be replaced, because the author of the current
     /// version, or of the version being rolled back, requested that.
     pub(crate) fn replaces(&self, held: u64) -> bool {
         let newer = self.version(held.max(self.present));
-        held != self.present && newer.is_some_and(|it| it.replaces_tasks)
+        held != self.present && newer.is_some_and(|version| version.replaces_tasks)
     }
 
     /// Lists the current version, then successive rollback targets, then the rejected versions.

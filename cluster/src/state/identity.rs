@@ -29,7 +29,7 @@ impl IdentityTables {
         }
         let renewals = take(&mut piece.identity_renewals).into_iter();
         self.generations
-            .extend(renewals.map(|it| (it.service_id, it.generation)));
+            .extend(renewals.map(|renewal| (renewal.service_id, renewal.generation)));
     }
 }
 

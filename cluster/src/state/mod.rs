@@ -261,7 +261,7 @@ impl State {
         (secrets.chain(
             retained
                 .flat_map(Retained::all_data)
-                .map(|it| it.sealed.len()),
+                .map(|data| data.sealed.len()),
         ))
         .sum::<usize>()
             + self.earlier_versions.sealed_bytes()

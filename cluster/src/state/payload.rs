@@ -130,7 +130,7 @@ impl State {
             User::Task(id) => self.task(id).is_some_and(|task| is_wanted(task)),
             User::Service(id) => {
                 let spec = self.service(id).map(|service| service.spec().task());
-                spec.is_some_and(|spec| payloads_of(spec).any(|it| it == object))
+                spec.is_some_and(|spec| payloads_of(spec).any(|other| other == object))
             }
         }
     }

@@ -100,7 +100,7 @@ impl State {
         self.index_payload(
             Kind::Config,
             id,
-            new.as_ref().map(|it| it.history.is_some()),
+            new.as_ref().map(|config| config.history.is_some()),
         );
         Change::Config { old, new }
     }

@@ -134,8 +134,9 @@ impl State {
                 // The version may predate the service that uses the secret as a variable.
                 Some(Change::Rollback(number)) if object.kind == Kind::Secret => {
                     let default = || self.history(object)?.rollback_target();
-                    let target = Some(*number).filter(|it| *it != 0).or_else(default);
-                    if let Some(data) = target.and_then(|it| self.version_data(object, it)) {
+                    let target = Some(*number).filter(|number| *number != 0).or_else(default);
+                    if let Some(data) = target.and_then(|number| self.version_data(object, number))
+                    {
                         self.check_variable_data(object.id, &data)?;
                     }
                 }

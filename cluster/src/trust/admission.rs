@@ -175,7 +175,7 @@ fn check(
         && !node.zip(peer.key).is_some_and(is_known);
     // 3. Between managers, this state may be older than the peer's certificate or promotion.
     if matches!(call, Call::Raft | Call::Serve) {
-        let is_recorded_manager = node.is_none_or(|it| it.role() == NodeRole::Manager);
+        let is_recorded_manager = node.is_none_or(|node| node.role() == NodeRole::Manager);
         reject(identity.role != Role::Manager, Rejection::NotAManager)?;
         if !has_record && (peer.is_vouched_for || peer.may_be_missed) {
             return Ok(());
@@ -253,13 +253,14 @@ pub fn admit_manager(
     let Some(floor) = &floor.link else {
         return Ok(());
     };
-    let proof = proof.filter(|it| it.checkpoint.number >= floor.number);
+    let proof = proof.filter(|trust| trust.checkpoint.number >= floor.number);
     let summary = &proof.ok_or(Distrust::Outdated)?.summary;
     // Anyone can fetch a current summary, so it must name the key that this connection's peer
     // presented.
     let managers = summary.managers.iter().chain(&summary.signer);
-    let mut listed = managers.flat_map(|it| &it.keys);
-    let is_listed = listed.any(|it| key.is_some_and(|key| it.digest == key.as_bytes()));
+    let mut listed = managers.flat_map(|manager| &manager.keys);
+    let is_listed =
+        listed.any(|manager_key| key.is_some_and(|key| manager_key.digest == key.as_bytes()));
     is_listed.then_some(()).ok_or(Distrust::Unlisted)
 }
 
@@ -267,7 +268,8 @@ pub fn admit_manager(
 pub fn blockers(state: &State, node: &Node, now: OffsetDateTime) -> Vec<Blocker> {
     let now = timestamp(now);
     let pending = pending_rejoin(node, &now);
-    let needs_key = pending.is_some_and(|it| !is_approved(node, &it.public_key_digest, &now));
+    let needs_key =
+        pending.is_some_and(|pending| !is_approved(node, &pending.public_key_digest, &now));
     let has_unsaved = node.is_blocked() && !state.unsaved().is_released(node);
     let blockers = [
         needs_key.then_some(Blocker::KeyApproval),
@@ -289,7 +291,7 @@ fn check_certificate(
         None => {
             let is_doubtful = |key| {
                 let cluster = state.cluster();
-                cluster.is_some_and(|it| requires_certificate_record(it, key))
+                cluster.is_some_and(|cluster| requires_certificate_record(cluster, key))
             };
             if identity.chain_keys.iter().any(is_doubtful) {
                 return Err(Rejection::RetiredIssuer);
@@ -308,11 +310,11 @@ pub fn certificate_statuses(
     // A handshake rejects these, unless it recognizes a manager by its key.
     let issuers = state
         .cluster()
-        .map_or_else(Vec::new, |it| past_root_issuers(it));
+        .map_or_else(Vec::new, |cluster| past_root_issuers(cluster));
     move |record| {
         let status = record.status_at(now.unix_timestamp());
         let issuer = record.issuer.as_deref();
-        let has_past_root = issuers.iter().any(|it| issuer == Some(it.as_bytes()));
+        let has_past_root = issuers.iter().any(|key| issuer == Some(key.as_bytes()));
         match status {
             CertificateStatus::Valid if state.is_banned(&record.node_id) => {
                 CertificateStatus::Revoked
@@ -333,25 +335,25 @@ pub fn certificate_statuses(
 
 /// Returns the keys of the past roots and their intermediates, except those that are in use again.
 fn past_root_issuers(cluster: &Cluster) -> Vec<PublicKeyDigest> {
-    let key = |it: &KnownIssuer| PublicKeyDigest::of_spki(&it.issuer.public_key_der);
+    let key = |issuer: &KnownIssuer| PublicKeyDigest::of_spki(&issuer.issuer.public_key_der);
     let (past, current): (Vec<_>, Vec<_>) =
-        (known_issuers(cluster).into_iter()).partition(|it| it.retired_at.is_some());
+        (known_issuers(cluster).into_iter()).partition(|issuer| issuer.retired_at.is_some());
     let is_under_root = |past: &PublicKeyDigest| {
         cluster
             .past_issuers
             .iter()
-            .any(|it| it.key == past.as_bytes())
-            || current.iter().any(|it| key(it) == *past)
+            .any(|issuer| issuer.key == past.as_bytes())
+            || current.iter().any(|issuer| key(issuer) == *past)
     };
     past.iter()
         .map(key)
-        .filter(|it| !is_under_root(it))
+        .filter(|key| !is_under_root(key))
         .collect()
 }
 
 fn is_manager_key(state: &State, record: &Record, now: OffsetDateTime) -> bool {
     let keys = history::manager_keys(state, &record.node_id, now);
-    keys.iter().any(|it| it.key.serial == record.serial)
+    keys.iter().any(|key| key.key.serial == record.serial)
 }
 
 /// Checks that a certificate wasn't revoked or superseded, and that its issuer is still accepted.
@@ -382,8 +384,9 @@ fn has_retired_issuer(state: &State, record: &Record) -> bool {
 pub fn may_have_missed_certificate(state: &State, identity: &NodeIdentity) -> bool {
     let start = identity.not_before.unix_timestamp();
     let mut records = state.certificates_of(&identity.node_id);
-    let newest = records.rfind(|it| it.not_before != 0);
-    let is_older = newest.is_some_and(|it| start + ISSUER_CLOCK_MARGIN_SECS < it.not_before);
+    let newest = records.rfind(|record| record.not_before != 0);
+    let is_older =
+        newest.is_some_and(|record| start + ISSUER_CLOCK_MARGIN_SECS < record.not_before);
     !is_older && state.certificate(identity.serial.as_bytes()).is_none()
 }
 

@@ -112,8 +112,10 @@ fn with_current<T>(cluster: &Cluster, read: impl FnOnce(&CurrentCa<'_>) -> T) ->
 /// Returns the warnings for an installed CA.
 pub fn warnings(ca: SigningCa<'_>, now: OffsetDateTime) -> Vec<String> {
     let objections = ca.verdict(now).objections.into_iter().map(|objection| {
-        let from = Verifier::ALL.iter().filter(|it| objection.is_from(**it));
-        let names = Vec::from_iter(from.map(|it| it.name())).join(" and by ");
+        let from = Verifier::ALL
+            .iter()
+            .filter(|verifier| objection.is_from(**verifier));
+        let names = Vec::from_iter(from.map(|verifier| verifier.name())).join(" and by ");
         format!("this CA's certificates would be rejected by {names}: {objection}")
     });
     objections.chain(shared_root(&ca.chain_pem())).collect()
@@ -140,10 +142,10 @@ pub fn verifier_of(node: &Node) -> Option<Verifier> {
 /// Returns [`Refusal::Invalid`] with the name of the certificate.
 pub fn check_leaked_keys(cluster: &Cluster, chain: &[u8], has_leaked: bool) -> Result<(), Refusal> {
     let current = keys_in(&SigningCa::current(cluster).chain_pem());
-    let earlier = compromised_in_the_past(cluster).filter(|it| !current.contains(it));
+    let earlier = compromised_in_the_past(cluster).filter(|key| !current.contains(key));
     let leaked = Vec::from_iter(earlier.chain(current.first().copied().filter(|_| has_leaked)));
     let new = CaValidity::all_from_pem(CaKind::Root, chain);
-    match new.iter().find(|it| leaked.contains(&it.key)) {
+    match new.iter().find(|ca| leaked.contains(&ca.key)) {
         None => Ok(()),
         Some(CaValidity { subject, .. }) => Err(Refusal::invalid(format!(
             "the key of the CA certificate {subject:?} is marked as compromised, or would be \
@@ -170,7 +172,7 @@ impl Context<'_> {
         let chain = with_current(cluster, |current| change.cert_pem(current));
         // The old key is still compromised if the rotation switches to another CA.
         let is_replaced = matches!(change, Change::Rotate(_)) || self.has_other_signer(&chain);
-        if let Some(running) = running.filter(|it| it.compromised && is_replaced) {
+        if let Some(running) = running.filter(|rotation| rotation.compromised && is_replaced) {
             let options = &mut request.options;
             options.compromised = true;
             if options.deadline.is_none() && running.deadline.is_some() {
@@ -192,7 +194,7 @@ impl Context<'_> {
         };
         let method = match &change {
             Change::Nothing | Change::KeepRoot { .. } => Method::SameRoot,
-            Change::Continue { .. } if running.is_some_and(|it| it.is_announced()) => {
+            Change::Continue { .. } if running.is_some_and(|rotation| rotation.is_announced()) => {
                 Method::Announced
             }
             Change::Continue { .. } | Change::RotateOnceSigned(_) => Method::CrossSigned,
@@ -263,7 +265,7 @@ impl Context<'_> {
         self.names(|node| {
             let is_online = node.status().state() == NodeState::Ready;
             let misses = method == Method::Immediate || (method == Method::Announced && !is_online);
-            let end = node.certified_until.map(|it| it.seconds);
+            let end = node.certified_until.map(|at| at.seconds);
             let is_valid = end.is_none_or(|end| self.now.unix_timestamp() <= end);
             misses && is_valid && !follows_history(node) && !is_uncertified(node)
         })
@@ -307,7 +309,7 @@ impl Context<'_> {
         let behind = self.names(|node| {
             node.role() == NodeRole::Manager && reported_feature_level(node) < Some(level)
         });
-        let behind = Some(behind.join(", ")).filter(|it| !it.is_empty());
+        let behind = Some(behind.join(", ")).filter(|name| !name.is_empty());
         Err(Refusal::precondition(format!(
             "{what} requires feature level {level}, but the managers are at level {reached}"
         ))
@@ -322,7 +324,7 @@ impl Context<'_> {
         let has_expired = || {
             node_cas(self.cluster)
                 .iter()
-                .any(|it| it.validity.has_expired(self.now))
+                .any(|ca| ca.validity.has_expired(self.now))
         };
         if compromised && (has_expired() || self.is_locked_out) {
             return Err(Refusal::precondition(match self.cluster.rotation() {
@@ -389,7 +391,7 @@ impl Context<'_> {
             } => change_issuer(&mut cluster, &key_pem, &issuer_chain_pem, options, now),
             Change::Continue { key_pem } => {
                 let root = cluster.root_ca.as_mut();
-                if let Some(rotation) = root.and_then(|it| it.root_rotation.as_mut()) {
+                if let Some(rotation) = root.and_then(|root| root.root_rotation.as_mut()) {
                     rotation.ca_key = key_pem.as_bytes().to_vec();
                     rotation.compromised |= options.compromised;
                     if options.deadline.is_some() {
@@ -431,7 +433,7 @@ fn keys_in(chain_pem: &[u8]) -> Vec<PublicKeyDigest> {
     let certificates = IssuerInfo::all_from_pem(chain_pem).unwrap_or_default();
     let keys = certificates
         .iter()
-        .map(|it| PublicKeyDigest::of_spki(&it.public_key_der));
+        .map(|issuer| PublicKeyDigest::of_spki(&issuer.public_key_der));
     keys.collect()
 }
 

@@ -92,8 +92,8 @@ fn create(kind: Kind, name: &str, company: &Ca) -> RootAuthority {
     let ca = match kind {
         Kind::Generated => return RootAuthority::generate(NOW).unwrap(),
         Kind::OwnRoot | Kind::External | Kind::UnwillingExternal => Ca::new(name, None),
-        Kind::PathLengthZero => Ca::with(name, None, key, |it| {
-            it.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+        Kind::PathLengthZero => Ca::with(name, None, key, |params| {
+            params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         }),
         Kind::CompanyIntermediate => Ca::new(name, Some(company)),
         Kind::OtherIntermediate => Ca::new(name, Some(&Ca::new("offline", None))),
@@ -258,7 +258,7 @@ impl World {
         let cluster = self.cluster();
         let cross = cluster
             .rotation()
-            .map_or(&[][..], |it| &it.cross_signed_ca_cert);
+            .map_or(&[][..], |rotation| &rotation.cross_signed_ca_cert);
         let leaf = ca.issue(&profile, &csr, serial, NOW).unwrap();
         leaf.pem + ca.issuer_chain_pem() + str::from_utf8(cross).unwrap()
     }
@@ -359,7 +359,8 @@ impl World {
         for action in plan.actions {
             match action {
                 Action::RequestRenewal(ids) => {
-                    for index in (0..NODES.len()).filter(|it| ids.iter().any(|id| id == NODES[*it]))
+                    for index in
+                        (0..NODES.len()).filter(|index| ids.iter().any(|id| id == NODES[*index]))
                     {
                         self.edit(index, |node| {
                             let status = node.certificate.as_mut().unwrap().status.as_mut();
@@ -374,7 +375,10 @@ impl World {
                 other => panic!("{other:?}"),
             }
         }
-        if plan.progress.iter().all(|it| *it == Progress::Done)
+        if plan
+            .progress
+            .iter()
+            .all(|progress| *progress == Progress::Done)
             && let Some(closed) = close_issuers(&cluster, Renewed::All, Some(NOW))
         {
             self.set_cluster(closed);
@@ -389,7 +393,9 @@ impl World {
     fn settle(&mut self) {
         for steps in 0.. {
             let cluster = self.cluster();
-            if cluster.rotation().is_none() && cluster.past_issuers.iter().all(|it| it.closed) {
+            if cluster.rotation().is_none()
+                && cluster.past_issuers.iter().all(|issuer| issuer.closed)
+            {
                 break;
             }
             assert!(steps < 2000, "the rotation doesn't finish");
@@ -572,7 +578,7 @@ fn a_new_intermediate_under_the_old_root_inherits_a_reported_leak() {
         request(true),
     );
     world.start(kind, create(kind, "next", &company), request(false));
-    assert!(compromised_in_the_past(&world.cluster()).any(|it| it == leaked));
+    assert!(compromised_in_the_past(&world.cluster()).any(|key| key == leaked));
 }
 
 #[test]
@@ -583,7 +589,7 @@ fn a_leaked_key_is_never_installed() {
             .plan(kind, &ca.authority(), request(compromised))
             .unwrap()
             .outcome;
-        outcome.is_err_and(|it| it.to_string().contains("marked as compromised"))
+        outcome.is_err_and(|refusal| refusal.to_string().contains("marked as compromised"))
     };
     let mut world = World::new(kind, root.authority(), 1);
     let (below, extended) = (
@@ -605,8 +611,8 @@ fn a_leaked_key_is_never_installed() {
 #[test]
 fn a_ca_that_only_engines_reject_is_rejected_while_the_cluster_has_one() {
     let mut world = World::new(Kind::Generated, RootAuthority::generate(NOW).unwrap(), 1);
-    let ca = Ca::with("clients", None, KeyPair::generate().unwrap(), |it| {
-        it.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
+    let ca = Ca::with("clients", None, KeyPair::generate().unwrap(), |params| {
+        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
     });
     let outcome = |world: &World| {
         world

@@ -112,7 +112,7 @@ impl State {
         let services = self
             .identity_authority()
             .into_iter()
-            .flat_map(|it| service_cas(it));
+            .flat_map(|ca| service_cas(ca));
         nodes.chain(users).chain(services).collect()
     }
 
@@ -147,11 +147,11 @@ pub fn node_cas(cluster: &Cluster) -> Vec<ClusterCa> {
     } else {
         Fix::RotateExternal
     };
-    let next = root.root_rotation.iter().flat_map(|it| {
+    let next = root.root_rotation.iter().flat_map(|rotation| {
         [
-            (CaKind::CrossSigned, &it.cross_signed_ca_cert, fix),
-            (CaKind::Root, &it.ca_cert, Fix::Rotate),
-            (CaKind::Intermediate, &it.issuer_chain, Fix::Import),
+            (CaKind::CrossSigned, &rotation.cross_signed_ca_cert, fix),
+            (CaKind::Root, &rotation.ca_cert, Fix::Rotate),
+            (CaKind::Intermediate, &rotation.issuer_chain, Fix::Import),
         ]
     });
     let current = [
@@ -166,7 +166,7 @@ pub fn node_cas(cluster: &Cluster) -> Vec<ClusterCa> {
 fn service_cas(authority: &IdentityAuthority) -> impl Iterator<Item = ClusterCa> {
     let newest = authority.next_root.as_ref().or(authority.root.as_ref());
     authority.roots().flat_map(move |(pem, _)| {
-        let fix = if newest.is_some_and(|it| it.cert == pem) {
+        let fix = if newest.is_some_and(|root| root.cert == pem) {
             Fix::RotateServices
         } else {
             Fix::FinishServiceRotation

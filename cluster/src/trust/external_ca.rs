@@ -45,9 +45,10 @@ impl ExternalCa {
     pub fn unmask(sent: &mut [ExternalCa], stored: &[ExternalCa]) -> Result<(), Refusal> {
         let mut unused = Vec::from_iter(stored);
         let is_masked = |url: &str| url.contains("://***@") || url.ends_with("?***");
-        for ca in sent.iter_mut().filter(|it| is_masked(&it.url)) {
-            let alike = (0..unused.len()).filter(|it| Self::masked_url(&unused[*it].url) == ca.url);
-            let Some(index) = alike.min_by_key(|it| unused[*it].ca_cert != ca.ca_cert) else {
+        for ca in sent.iter_mut().filter(|ca| is_masked(&ca.url)) {
+            let alike =
+                (0..unused.len()).filter(|index| Self::masked_url(&unused[*index].url) == ca.url);
+            let Some(index) = alike.min_by_key(|index| unused[*index].ca_cert != ca.ca_cert) else {
                 return Err(Refusal::invalid(format!(
                     "the external CA URL {:?} contains *** but doesn't match a stored URL; specify \
                      the complete URL, including its credentials and query",

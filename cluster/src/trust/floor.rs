@@ -22,7 +22,7 @@ const MAX_COMPROMISED_KEYS: usize = 512;
 /// Returns the floor that nodes must adopt. There is none while a swarm moves from or to Docker's
 /// managers, because an interrupted takeover starts again with another history.
 pub fn published(state: &State) -> Option<TrustLink> {
-    let history = history::of(state).filter(|it| !it.is_released)?;
+    let history = history::of(state).filter(|history| !history.is_released)?;
     let mut holders = history.holders.iter().filter_map(|id| state.node(id));
     let link = history.links.iter().rfind(|it| it.number == history.floor);
     link.filter(|_| !holders.any(|it| awaits_own_engine(it)))
@@ -31,18 +31,18 @@ pub fn published(state: &State) -> Option<TrustLink> {
 
 /// Returns true once the history's last link lets nodes connect to Docker's managers.
 pub fn is_released(state: &State) -> bool {
-    history::of(state).is_some_and(|it| it.is_released)
+    history::of(state).is_some_and(|history| history.is_released)
 }
 
 /// Returns true if a manager has lost trust, so that a host outside the cluster can sign
 /// certificates.
 pub fn has_former_manager(state: &State) -> bool {
-    history::of(state).is_some_and(|it| it.has_former_manager)
+    history::of(state).is_some_and(|history| history.has_former_manager)
 }
 
 /// Returns true if a state that predates floors shows that a manager has lost trust.
 pub(crate) fn had_other_manager(state: &State) -> bool {
-    let is_current = |id: &str| state.node(id).is_some_and(|it| is_manager(it));
+    let is_current = |id: &str| state.node(id).is_some_and(|node| is_manager(node));
     let mut records = state
         .certificates()
         .filter(|it| it.role == NodeRole::Manager);
@@ -53,9 +53,9 @@ pub(crate) fn had_other_manager(state: &State) -> bool {
 
 /// Returns the workers that would reject Docker's managers, as far as the state knows.
 pub fn unreleased_workers(state: &State) -> impl Iterator<Item = &Node> {
-    let history = history::of(state).filter(|it| it.floor != 0);
-    state.nodes().map(|it| &**it).filter(move |node| {
-        history.is_some_and(|it| !it.is_released || node.released_at != it.floor)
+    let history = history::of(state).filter(|history| history.floor != 0);
+    state.nodes().map(|node| &**node).filter(move |node| {
+        history.is_some_and(|history| !history.is_released || node.released_at != history.floor)
             && node.role() == NodeRole::Worker
             && reported_feature_level(node) >= Some(REVOCATION_LEVEL)
     })
@@ -64,7 +64,9 @@ pub fn unreleased_workers(state: &State) -> impl Iterator<Item = &Node> {
 /// Returns true once every manager's host has confirmed the move back to Docker.
 pub(crate) fn must_release(state: &State) -> bool {
     state.feature_level() >= REVOCATION_LEVEL
-        && state.takeover().is_some_and(|it| !it.returning.is_empty())
+        && state
+            .takeover()
+            .is_some_and(|takeover| !takeover.returning.is_empty())
         && state.unconfirmed_managers().next().is_none()
 }
 
@@ -76,10 +78,10 @@ pub fn is_release_due(state: &State) -> bool {
 /// Returns a node's floor after it has verified a summary.
 pub fn raise(held: &TrustFloor, verified: &VerifiedTrust) -> TrustFloor {
     let (mut raised, summary) = (held.clone(), &verified.summary);
-    let number = held.link.as_ref().map_or(0, |it| it.number);
+    let number = held.link.as_ref().map_or(0, |checkpoint| checkpoint.number);
     if summary.is_released && verified.checkpoint.number >= number {
         raised.link = None;
-    } else if let Some(link) = summary.floor.as_ref().filter(|it| it.number > number) {
+    } else if let Some(link) = summary.floor.as_ref().filter(|link| link.number > number) {
         raised.link = Some(link.into());
     }
     for key in &summary.compromised_issuers {
@@ -108,9 +110,10 @@ pub fn distrusts_manager(change: &Change) -> bool {
             old.as_deref().is_some_and(is_manager) && !new.as_deref().is_some_and(is_manager)
         }
         Change::Certificate { old, new } => {
-            old.as_ref().is_none_or(|it| it.revoked.is_none())
-                && (new.as_ref())
-                    .is_some_and(|it| it.revoked.is_some() && it.role == NodeRole::Manager)
+            old.as_ref().is_none_or(|record| record.revoked.is_none())
+                && (new.as_ref()).is_some_and(|record| {
+                    record.revoked.is_some() && record.role == NodeRole::Manager
+                })
         }
         _ => false,
     }

@@ -115,7 +115,9 @@ fn start(state: &mut State, compromised: bool, is_announced: bool) {
         compromised,
         ..RotationOptions::default()
     };
-    update(state, |it| start_rotation(it, &new, options, at(1)));
+    update(state, |cluster| {
+        start_rotation(cluster, &new, options, at(1))
+    });
 }
 
 fn signed(state: &State) -> SignedTrust {
@@ -130,7 +132,7 @@ fn after_session(held: &TrustFloor, state: &State) -> TrustFloor {
 }
 
 fn decide(floor: &TrustFloor, number: u8, signed: &SignedTrust) -> Result<(), Distrust> {
-    let proof = (floor.link.as_ref()).and_then(|it| history::verify(it, signed));
+    let proof = (floor.link.as_ref()).and_then(|checkpoint| history::verify(checkpoint, signed));
     admit_manager(floor, Some(&key(number)), proof.as_ref())
 }
 
@@ -186,7 +188,9 @@ fn an_upgrade_makes_the_latest_link_the_floor() {
     extend(&mut state);
     assert_eq!(published(&state), None);
     let mut backup = state.clone();
-    update(&mut state, |it| it.feature_level = REVOCATION_LEVEL);
+    update(&mut state, |cluster| {
+        cluster.feature_level = REVOCATION_LEVEL
+    });
     extend(&mut state);
     assert!(has_former_manager(&state));
     let floor = after_session(&TrustFloor::default(), &state);
@@ -236,8 +240,8 @@ fn happen(state: &mut State, managers: &mut Vec<u8>, number: u8, event: Event) -
             managers.push(number);
             false
         }
-        Event::Demote => managers.pop().map(|it| demote(state, it)).is_some(),
-        Event::Revoke => managers.pop().map(|it| revoke(state, it)).is_some(),
+        Event::Demote => managers.pop().map(|byte| demote(state, byte)).is_some(),
+        Event::Revoke => managers.pop().map(|byte| revoke(state, byte)).is_some(),
         Event::Visit => {
             add(state, number, NodeRole::Manager);
             demote(state, number);
@@ -257,8 +261,9 @@ fn happen(state: &mut State, managers: &mut Vec<u8>, number: u8, event: Event) -
             compromised || is_announced
         }
         Event::FinishRotation if is_rotating => {
-            let finish = |it: &_| finish_rotation(it, &TokenSecrets::default(), at(2)).unwrap();
-            update(state, |it| *it = finish(it));
+            let finish =
+                |cluster: &_| finish_rotation(cluster, &TokenSecrets::default(), at(2)).unwrap();
+            update(state, |cluster| *cluster = finish(cluster));
             true
         }
         Event::StartRotation { .. } | Event::FinishRotation => false,
@@ -526,7 +531,7 @@ fn a_certificate_that_would_be_rejected_is_not_listed_as_valid() {
     add(&mut state, 4, NodeRole::Worker);
     let statuses = |state: &State| {
         let status = certificate_statuses(state, NOW);
-        [2, 3, 4].map(|it| status(state.certificate(&[it]).unwrap()))
+        [2, 3, 4].map(|byte| status(state.certificate(&[byte]).unwrap()))
     };
     assert_eq!(statuses(&state), [Valid; 3]);
     let mut early = crate::Record::clone(state.certificate(&[3]).unwrap());

@@ -70,7 +70,7 @@ pub fn next_link(state: &State, leader_id: &str) -> Result<Option<ExtendTrustHis
     let is_current = last.is_some_and(|link| link.number == history.number)
         && holders(state).eq(&history.holders)
         && history.is_released == floor::must_release(state);
-    if is_current || state.feature_level() < TRUST_LEVEL || holders(state).all(|it| it != leader_id)
+    if is_current || state.feature_level() < TRUST_LEVEL || holders(state).all(|id| id != leader_id)
     {
         return Ok(None);
     }
@@ -112,13 +112,15 @@ pub fn sign(
 ) -> Option<SignedTrust> {
     let (cluster, history) = (state.cluster()?, of(state)?);
     let describe = |node: &Node| {
-        let member = members.iter().find(|it| it.node_id == node.id);
+        let member = members.iter().find(|member| member.node_id == node.id);
         let keys = manager_keys(state, &node.id, now).into_iter();
         TrustedManager {
             node_id: node.id.clone(),
-            addr: member.map(|it| it.addr.clone()).unwrap_or_default(),
-            voter_id: member.filter(|it| it.voter).map_or(0, |it| it.raft_id),
-            keys: keys.map(|it| it.key).collect(),
+            addr: member.map(|member| member.addr.clone()).unwrap_or_default(),
+            voter_id: member
+                .filter(|member| member.voter)
+                .map_or(0, |member| member.raft_id),
+            keys: keys.map(|key| key.key).collect(),
         }
     };
     let rules = issuer_rules(cluster);
@@ -131,17 +133,20 @@ pub fn sign(
         issuers: rules.only.iter().flatten().map(bytes).collect(),
         refused_issuers: rules.refused.iter().map(bytes).collect(),
         managers: managers(state).map(describe).collect(),
-        signer: signer.map(|it| TrustedManager {
-            node_id: it.identity().node_id.clone(),
+        signer: signer.map(|credentials| TrustedManager {
+            node_id: credentials.identity().node_id.clone(),
             keys: vec![ManagerKey {
-                serial: serial_of(it.identity().serial.as_bytes()).map_or_else(Vec::new, Vec::from),
-                digest: bytes(&it.key().public_key_digest()),
+                serial: serial_of(credentials.identity().serial.as_bytes())
+                    .map_or_else(Vec::new, Vec::from),
+                digest: bytes(&credentials.key().public_key_digest()),
             }],
             ..TrustedManager::default()
         }),
         floor: floor::published(state),
         is_released: history.is_released,
-        compromised_issuers: compromised_issuers(cluster).map(|it| bytes(&it)).collect(),
+        compromised_issuers: compromised_issuers(cluster)
+            .map(|key| bytes(&key))
+            .collect(),
     }
     .encode_to_vec();
     let key = NodeKey::from_pkcs8_pem(&history.key).ok()?;
@@ -156,7 +161,7 @@ pub fn sign(
 /// Returns the keys of the CAs that are marked as compromised, including those that a rotation is
 /// still replacing.
 fn compromised_issuers(cluster: &Cluster) -> impl Iterator<Item = PublicKeyDigest> {
-    let current = cluster.rotation().filter(|it| it.compromised);
+    let current = cluster.rotation().filter(|rotation| rotation.compromised);
     let current = current.map(|_| SigningCa::current(cluster).certificate());
     compromised_in_the_past(cluster).chain(current.and_then(PublicKeyDigest::of_certificate_pem))
 }
@@ -164,7 +169,7 @@ fn compromised_issuers(cluster: &Cluster) -> impl Iterator<Item = PublicKeyDiges
 /// Returns the keys of the CAs that were replaced because they were compromised.
 pub(crate) fn compromised_in_the_past(cluster: &Cluster) -> impl Iterator<Item = PublicKeyDigest> {
     let past_roots = cluster.past_roots.iter();
-    let past_issuers = past_roots.clone().flat_map(|it| &it.issuers);
+    let past_issuers = past_roots.clone().flat_map(|root| &root.issuers);
     let past_issuers = past_issuers.chain(&cluster.past_issuers);
     (past_roots.filter(|it| it.compromised).map(|it| &it.ca_cert))
         .chain(past_issuers.filter(|it| it.compromised).map(|it| &it.cert))
@@ -218,8 +223,8 @@ pub fn manager_keys(state: &State, node_id: &str, now: OffsetDateTime) -> Vec<Re
     let issuers = known_issuers(cluster);
     let key = |record: &Record| {
         // A root that was used twice is listed twice.
-        let mut issuers = issuers.iter().filter(|it| {
-            let key = PublicKeyDigest::of_spki(&it.issuer.public_key_der);
+        let mut issuers = issuers.iter().filter(|issuer| {
+            let key = PublicKeyDigest::of_spki(&issuer.issuer.public_key_der);
             record.issuer.as_deref() == Some(key.as_bytes().as_slice())
         });
         if record.role != NodeRole::Manager
@@ -227,7 +232,7 @@ pub fn manager_keys(state: &State, node_id: &str, now: OffsetDateTime) -> Vec<Re
             || record
                 .superseded_from()
                 .is_some_and(|at| at <= now.unix_timestamp())
-            || issuers.clone().any(|it| it.compromised)
+            || issuers.clone().any(|issuer| issuer.compromised)
         {
             return None;
         }
@@ -247,7 +252,7 @@ pub fn manager_keys(state: &State, node_id: &str, now: OffsetDateTime) -> Vec<Re
     };
     state
         .certificates_of(node_id)
-        .filter_map(|it| key(it))
+        .filter_map(|record| key(record))
         .collect()
 }
 
@@ -255,9 +260,11 @@ pub fn manager_keys(state: &State, node_id: &str, now: OffsetDateTime) -> Vec<Re
 pub(crate) fn after_change(old: &Cluster, new: &Cluster) -> Option<TrustHistory> {
     let mut history = old.trust_history.clone()?;
     let has_new_root = old.trusted_roots() != new.trusted_roots();
-    let is_newly_cut_off =
-        |it: &PastIssuer| it.compromised && it.closed && !old.past_issuers.contains(it);
-    let ends_compromise = (has_new_root && new.past_roots.last().is_some_and(|it| it.compromised))
+    let is_newly_cut_off = |issuer: &PastIssuer| {
+        issuer.compromised && issuer.closed && !old.past_issuers.contains(issuer)
+    };
+    let ends_compromise = (has_new_root
+        && new.past_roots.last().is_some_and(|root| root.compromised))
         || new.past_issuers.iter().any(is_newly_cut_off);
     let has_floor = new.feature_level >= REVOCATION_LEVEL;
     if ends_compromise && !has_floor {
@@ -267,7 +274,7 @@ pub(crate) fn after_change(old: &Cluster, new: &Cluster) -> Option<TrustHistory>
     }
     if has_floor && history.floor == 0 {
         // Older links don't say what they changed, so any of them may have withdrawn trust.
-        history.floor = history.links.last().map_or(0, |it| it.number);
+        history.floor = history.links.last().map_or(0, |link| link.number);
     }
     // The key leaked along with the CA's key, so nodes must stop trusting it before they renew.
     let starts_compromise = has_floor && !compromised_issuers(old).eq(compromised_issuers(new));
@@ -288,7 +295,7 @@ pub(crate) fn holders(state: &State) -> impl Iterator<Item = &String> {
         let newest = node
             .certificate
             .as_ref()
-            .and_then(|it| state.certificate(&it.serial));
+            .and_then(|cert| state.certificate(&cert.serial));
         newest.is_some_and(|record| record.revoked.is_some())
     };
     managers(state)

@@ -73,7 +73,7 @@ fn happen(state: &mut State, event: Event) -> bool {
             let id = format!("node{index}");
             has_changed = state
                 .node(&id)
-                .is_some_and(|it| it.role() == NodeRole::Manager)
+                .is_some_and(|node| node.role() == NodeRole::Manager)
                 != is_manager;
             let role = if is_manager {
                 NodeRole::Manager
@@ -140,13 +140,13 @@ fn a_changed_or_incomplete_history_is_rejected() {
     }
     let signed = sign(&state, &[], None, old.number, NOW).unwrap();
     let changes: [fn(&mut SignedTrust); 7] = [
-        |it| drop(it.links.remove(0)),
-        |it| drop(it.links.pop()),
-        |it| it.links.reverse(),
-        |it| it.links[0].number += 1,
-        |it| it.links[1].signature.clear(),
-        |it| it.summary[1] += 1,
-        |it| it.signature.clone_from(&it.links[1].signature),
+        |signed| drop(signed.links.remove(0)),
+        |signed| drop(signed.links.pop()),
+        |signed| signed.links.reverse(),
+        |signed| signed.links[0].number += 1,
+        |signed| signed.links[1].signature.clear(),
+        |signed| signed.summary[1] += 1,
+        |signed| signed.signature.clone_from(&signed.links[1].signature),
     ];
     for (index, change) in changes.into_iter().enumerate() {
         let mut changed = signed.clone();
@@ -218,7 +218,7 @@ fn check_against_model(level: u32, events: &[Event]) {
             }
             let followed = verify(old, &sign(&state, &[], None, old.number, NOW).unwrap());
             let expected = (*seen_compromises == compromises).then(|| current.clone());
-            assert_eq!(followed.map(|it| it.checkpoint), expected);
+            assert_eq!(followed.map(|trust| trust.checkpoint), expected);
         }
     }
 }

@@ -63,7 +63,7 @@ pub fn pending_rejoin<'n>(node: &'n Node, now: &Timestamp) -> Option<&'n Pending
 /// Returns true if the node is waiting with a key that the cluster can't verify. An operator must
 /// then name both the node and the key.
 pub fn has_unverified_key(node: &Node, now: &Timestamp) -> bool {
-    pending_rejoin(node, now).is_some_and(|it| it.is_unverified)
+    pending_rejoin(node, now).is_some_and(|pending| pending.is_unverified)
 }
 
 /// Returns the record of another host that presented this node's certificate, unless it expired.
@@ -121,7 +121,9 @@ pub fn unused_key(state: &State, node_id: &str, serial: &[u8]) -> Option<[u8; 32
 /// reason. A node can rejoin with such a certificate only if an operator approves its key.
 pub fn may_have_lost_record(state: &State, serial: &[u8]) -> bool {
     state.feature_level() >= TRUST_LEVEL
-        && state.cluster().is_some_and(|it| it.history_gap.is_some())
+        && state
+            .cluster()
+            .is_some_and(|cluster| cluster.history_gap.is_some())
         && state.certificate(serial).is_none()
 }
 
@@ -189,11 +191,11 @@ fn invalidity_reason(node: &Node, cluster: &Cluster, now: &Timestamp) -> Option<
         return Some(format!("its certificate expired{day}"));
     }
     let chain =
-        certificate.map(|it| CaValidity::all_from_pem(CaKind::Intermediate, &it.certificate));
+        certificate.map(|cert| CaValidity::all_from_pem(CaKind::Intermediate, &cert.certificate));
     if let Some(ca) = chain
         .iter()
         .flatten()
-        .find(|it| it.not_after.unix_timestamp() < now.seconds)
+        .find(|ca| ca.not_after.unix_timestamp() < now.seconds)
     {
         return Some(format!(
             "a CA certificate in its chain expired on {}",

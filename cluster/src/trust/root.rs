@@ -131,7 +131,7 @@ pub fn abort_rotation(cluster: &mut Cluster, now: Timestamp) {
     if rotation.is_announced() {
         // Nodes reject a bundle that has an expired root.
         let end = CaValidity::all_from_pem(CaKind::Root, root).pop();
-        target.closes_at = end.map(|it| timestamp(it.not_after - time::Duration::DAY));
+        target.closes_at = end.map(|ca| timestamp(ca.not_after - time::Duration::DAY));
         target.closed = target.closes_at.is_some_and(|at| at.seconds <= now.seconds);
         target.is_announced = true;
     }
@@ -150,7 +150,7 @@ pub(crate) fn pin_join_tokens(cluster: &mut Cluster) {
     for text in root
         .join_tokens
         .iter_mut()
-        .flat_map(|it| [&mut it.worker, &mut it.manager])
+        .flat_map(|tokens| [&mut tokens.worker, &mut tokens.manager])
     {
         if let Ok(token) = JoinToken::parse(text) {
             token.for_bundle(digest).expose_text().clone_into(text);
@@ -263,8 +263,8 @@ pub fn node_certificate_expiry(cluster: &Cluster) -> CertificateExpiry {
     let expiry = cluster.spec().ca_config().node_cert_expiry;
     expiry
         .and_then(|expiry| std::time::Duration::try_from(expiry).ok())
-        .filter(|it| !it.is_zero())
-        .and_then(|it| CertificateExpiry::new(it.clamp(HOUR, HOUR * 24 * 365 * 100)).ok())
+        .filter(|expiry| !expiry.is_zero())
+        .and_then(|expiry| CertificateExpiry::new(expiry.clamp(HOUR, HOUR * 24 * 365 * 100)).ok())
         .unwrap_or_default()
 }
 
@@ -277,7 +277,7 @@ pub fn node_certificate_expiry(cluster: &Cluster) -> CertificateExpiry {
 fn pinned_issuers(cluster: &Cluster) -> Option<Vec<PublicKeyDigest>> {
     let is_other = |past: &PastIssuer| !past.target || !(past.closed || past.root.is_empty());
     let cas = [SigningCa::current(cluster), SigningCa::of(cluster)];
-    if cas.iter().all(|it| it.issuer_chain.is_empty()) && !cluster.past_issuers.iter().any(is_other)
+    if cas.iter().all(|ca| ca.issuer_chain.is_empty()) && !cluster.past_issuers.iter().any(is_other)
     {
         return None;
     }
@@ -308,7 +308,7 @@ fn refused_issuers(cluster: &Cluster) -> Vec<PublicKeyDigest> {
     // A CA that the cluster uses again is no longer refused.
     let open = targets.filter(|past| !past.closed).map(|past| &*past.root);
     let own = [SigningCa::current(cluster), SigningCa::of(cluster)];
-    let own = own.into_iter().flat_map(|it| [it.root, it.certificate()]);
+    let own = own.into_iter().flat_map(|ca| [ca.root, ca.certificate()]);
     let in_use = Vec::from_iter(own.chain(open).filter_map(key));
     keys.retain(|key| !in_use.contains(key));
     keys
@@ -401,7 +401,7 @@ pub(crate) fn replace_unusable_root(cluster: &mut Cluster, root: RootCa, now: Ti
 pub(crate) fn extends_root(cluster: &Cluster, new: &NewRoot) -> bool {
     let [old, new] = [SigningCa::current(cluster).root, new.root_pem().as_bytes()]
         .map(|pem| IssuerInfo::all_from_pem(pem).unwrap_or_default());
-    new.iter().any(|it| old.contains(it))
+    new.iter().any(|issuer| old.contains(issuer))
 }
 
 /// Finishes a rotation by switching the trusted root and the join tokens. Returns `None` if no
@@ -422,8 +422,8 @@ pub fn finish_rotation(
     let old_cert = install_root(&mut new, rotation.ca_cert, secrets);
     // An external CA without a certificate signs for whichever root is current, so pin it to the
     // old root.
-    let settings = new.spec.iter_mut().flat_map(|it| &mut it.ca_config);
-    for ca in settings.flat_map(|it| &mut it.external_cas) {
+    let settings = new.spec.iter_mut().flat_map(|spec| &mut spec.ca_config);
+    for ca in settings.flat_map(|config| &mut config.external_cas) {
         if ca.ca_cert.trim_ascii().is_empty() {
             ca.ca_cert.clone_from(&old_cert);
         }
@@ -464,7 +464,7 @@ fn retire_root(
     // become the cluster's root again.
     let mut issuers: Vec<_> = cluster
         .past_issuers
-        .extract_if(.., |it| !it.target)
+        .extract_if(.., |issuer| !issuer.target)
         .collect();
     for past in &mut cluster.past_issuers {
         past.closed = true;

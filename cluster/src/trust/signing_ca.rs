@@ -64,20 +64,21 @@ impl<'a> SigningCa<'a> {
     pub fn external_urls(self, cluster: &Cluster) -> Vec<String> {
         let settings = cluster.spec.as_ref().and_then(|it| it.ca_config.as_ref());
         let settings = settings.filter(|_| self.issuer_chain.is_empty());
-        let cas = settings.map_or(&[][..], |it| &it.external_cas);
+        let cas = settings.map_or(&[][..], |config| &config.external_cas);
         signer_urls(cas, self.root, SigningCa::current(cluster).root)
     }
 
     /// Returns true if a certificate in the chain has expired.
     pub fn has_expired(self, now: OffsetDateTime) -> bool {
         let all = CaValidity::all_from_pem(CaKind::Intermediate, &self.chain_pem());
-        all.iter().any(|it| it.has_expired(now))
+        all.iter().any(|ca| ca.has_expired(now))
     }
 
     /// Judges the chain, without signing anything. Ignores its dates, which have their own warnings.
     pub fn verdict(self, now: OffsetDateTime) -> Verdict {
         let mut verdict = judge(&self.chain_pem(), &[], now);
-        (verdict.objections).retain(|it| !matches!(it.problem, Problem::Validity { .. }));
+        (verdict.objections)
+            .retain(|objection| !matches!(objection.problem, Problem::Validity { .. }));
         verdict
     }
 
@@ -103,8 +104,8 @@ impl Cluster {
     /// comes first, followed by any announced root that certificates may still depend on.
     pub fn trusted_roots(&self) -> Vec<u8> {
         let aborted = self.past_issuers.iter();
-        let aborted = aborted.filter(|it| it.is_announced && !it.closed);
-        let next = self.rotation().filter(|it| it.is_announced());
+        let aborted = aborted.filter(|issuer| issuer.is_announced && !issuer.closed);
+        let next = self.rotation().filter(|rotation| rotation.is_announced());
         let mut roots = SigningCa::current(self).root.to_vec();
         for root in aborted.map(|it| &it.root).chain(next.map(|it| &it.ca_cert)) {
             if !lists_root(&roots, root) {

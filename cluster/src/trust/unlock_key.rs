@@ -58,13 +58,13 @@ impl State {
     /// Returns true if no client has received the current unlock key or its shares. Always false
     /// for a key that was generated below feature level 17.
     pub fn is_unlock_key_undelivered(&self) -> bool {
-        (self.cluster()).is_some_and(|it| it.key_change_unacknowledged && is_on(it))
+        (self.cluster()).is_some_and(|cluster| cluster.key_change_unacknowledged && is_on(cluster))
     }
 
     /// Returns true if autolock was turned off, and no operator has acknowledged that since. Always
     /// false below feature level 17.
     pub fn has_lost_autolock(&self) -> bool {
-        (self.cluster()).is_some_and(|it| it.key_change_unacknowledged && !is_on(it))
+        (self.cluster()).is_some_and(|cluster| cluster.key_change_unacknowledged && !is_on(cluster))
     }
 }
 
@@ -116,7 +116,7 @@ pub fn valid_shares(cluster: &Cluster) -> Option<&UnlockShares> {
         .restoration
         .as_ref()
         .and_then(|restoration| restoration.at);
-    let instant = |time: Option<prost_types::Timestamp>| time.map(|it| (it.seconds, it.nanos));
+    let instant = |time: Option<prost_types::Timestamp>| time.map(|at| (at.seconds, at.nanos));
     cluster.unlock_shares.as_ref().filter(|shares| {
         shares.epoch == epoch(cluster) && instant(shares.made_at) >= instant(restored_at)
     })

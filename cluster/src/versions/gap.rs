@@ -67,7 +67,7 @@ impl Versions<'_> {
     /// Returns true if an object's current version was created after the latest history gap.
     pub fn has_changed_since_gap(self, object: PayloadId<'_>) -> bool {
         let history = self.state.full_history(object);
-        let created_at = history.and_then(|it| it.current()?.created_at);
+        let created_at = history.and_then(|history| history.current()?.created_at);
         (created_at.zip(self.state.history_gap()))
             .is_some_and(|(at, gap)| micros(&at) > micros(&gap))
     }

@@ -88,7 +88,8 @@ pub fn order_problem(task: &Task) -> Option<&VersionReport> {
 /// Returns true if a task may have started with other versions than [`held_version`] returns, and
 /// its node has failed to correct that.
 pub(crate) fn has_unverified_files(task: &Task) -> bool {
-    !is_final(task) && report_of(task).is_some_and(|it| it.is_unverified && !it.problem.is_empty())
+    !is_final(task)
+        && report_of(task).is_some_and(|report| report.is_unverified && !report.problem.is_empty())
 }
 
 /// Returns the latest report about a task's files.
@@ -126,8 +127,8 @@ impl Task {
     /// An engine keeps only one version per config ID, which it reads when a container starts. A
     /// task that is slow to start would otherwise get a newer version than the managers recorded.
     pub fn use_own_configs(&mut self) {
-        let spec = (self.spec.as_mut()).filter(|it| config_ids(it).next().is_some());
-        if let Some(container) = spec.and_then(|it| it.container.as_mut()) {
+        let spec = (self.spec.as_mut()).filter(|spec| config_ids(spec).next().is_some());
+        if let Some(container) = spec.and_then(|spec| spec.container.as_mut()) {
             for config in &mut container.configs {
                 if matches!(config.target, Some(Target::File(_))) {
                     config.config_id = format!("{}.{}", config.config_id, self.id);
@@ -227,7 +228,7 @@ impl<'a> Versions<'a> {
         objects_of(task).any(|object| {
             self.state
                 .history(object)
-                .is_some_and(|it| held_version(task, object.id) < it.valid_from)
+                .is_some_and(|history| held_version(task, object.id) < history.valid_from)
         })
     }
 
@@ -239,11 +240,11 @@ impl<'a> Versions<'a> {
             match self
                 .state
                 .history(object)
-                .filter(|it| wanted < it.valid_from)
+                .filter(|history| wanted < history.valid_from)
             {
                 Some(history) => history
                     .version(history.valid_from)
-                    .map_or(history.present, |it| it.number),
+                    .map_or(history.present, |version| version.number),
                 None => wanted,
             }
         })
@@ -313,7 +314,7 @@ impl<'a> Versions<'a> {
             return order;
         }
         // A lookup that failed in an earlier rollout is repeated.
-        order.image_check.take_if(|it| !it.problem.is_empty());
+        order.image_check.take_if(|check| !check.problem.is_empty());
         signal.clone_into(&mut order.signal);
         order
     }
@@ -329,7 +330,7 @@ impl<'a> Versions<'a> {
         if (observed_state(task), status.state()) == (TaskState::Starting, TaskState::Running)
             && self.state.has_safe_secrets()
             && self.has_safe_version(task)
-            && declared.is_none_or(|it| *it == HealthConfig::default())
+            && declared.is_none_or(|check| *check == HealthConfig::default())
             && !super::can_change(self.state, task)
             && let Some(began) = &task.status().timestamp
             && let Some(ended) = &status.timestamp
@@ -349,8 +350,8 @@ impl<'a> Versions<'a> {
         objects_of(task).any(|object| {
             self.state
                 .history(object)
-                .and_then(|it| it.version(wanted_version(task, object.id)))
-                .is_some_and(|it| it.rollout() != Rollout::Immediate)
+                .and_then(|history| history.version(wanted_version(task, object.id)))
+                .is_some_and(|version| version.rollout() != Rollout::Immediate)
         })
     }
 
@@ -367,7 +368,7 @@ impl<'a> Versions<'a> {
                 Some(history) if history.last > wanted_version(task, object.id) => UNKNOWN_VERSION,
                 _ => (contents.held.as_ref()).map_or_else(
                     || held_version(task, object.id),
-                    |it| version_in(&it.versions, object.id),
+                    |held| version_in(&held.versions, object.id),
                 ),
             });
             contents.held = Some(HeldVersions { versions });
@@ -423,8 +424,8 @@ impl<'a> Versions<'a> {
                 .and_then(|object| self.state.history(object));
             order.received.push(ReceivedChange {
                 interrupts_trial: history
-                    .and_then(|it| it.version(previous))
-                    .is_some_and(|it| it.trials.contains(&old.service_id)),
+                    .and_then(|history| history.version(previous))
+                    .is_some_and(|version| version.trials.contains(&old.service_id)),
                 object_id: id.to_owned(),
                 previous,
                 at: Some(stamp.time),

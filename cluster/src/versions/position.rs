@@ -31,13 +31,13 @@ impl State {
         let is_lost = match leaderships.iter().position(|it| it.id == seen.leadership) {
             Some(index) => {
                 let next = leaderships.get(index + 1);
-                seen.version > next.map_or(self.version(), |it| it.since)
+                seen.version > next.map_or(self.version(), |leadership| leadership.since)
             }
             None => leaderships.len() < MAX_LEADERSHIPS || seen.version > leaderships[0].since,
         };
         // A declared recovery has required a check of every node.
         let is_checked = node.checked_position.as_ref() == Some(seen)
-            || (self.recovered_at()).is_some_and(|it| it.seconds > seen.unix_seconds);
+            || (self.recovered_at()).is_some_and(|at| at.seconds > seen.unix_seconds);
         leaderships.last()?.at.filter(|_| is_lost && !is_checked)
     }
 
@@ -45,7 +45,7 @@ impl State {
     pub(crate) fn record_leadership(&mut self, new: Leadership) -> Result<(), Refusal> {
         let mut cluster = Cluster::clone(self.cluster().ok_or(Refusal::Stale)?);
         let leaderships = &mut cluster.leaderships;
-        if leaderships.iter().all(|it| it.id != new.id) {
+        if leaderships.iter().all(|leadership| leadership.id != new.id) {
             leaderships.push(new);
             leaderships.drain(..leaderships.len().saturating_sub(MAX_LEADERSHIPS));
             self.set_cluster(cluster);

@@ -11,14 +11,14 @@ impl Versions<'_> {
     /// Returns whether a task has read the version of a secret or config that it holds.
     pub fn read_state(self, task: &Task, object_id: &str) -> ReadState {
         let version = held_version(task, object_id);
-        let mut reads = report_of(task).into_iter().flat_map(|it| &it.reads);
-        let read = reads.find(|it| it.object_id == object_id && it.version == version);
+        let mut reads = report_of(task).into_iter().flat_map(|report| &report.reads);
+        let read = reads.find(|read| read.object_id == object_id && read.version == version);
         // A node that is offline or was downgraded wouldn't report a read.
         let is_watched = self.state.node(&task.node_id).is_some_and(|node| {
             node_state(node) == NodeState::Ready
                 && reported_feature_level(node) >= Some(REVOCATION_LEVEL)
         });
-        match read.map(|it| it.state()) {
+        match read.map(|read| read.state()) {
             Some(ReadState::Read) => ReadState::Read,
             Some(ReadState::Unread) if is_watched => ReadState::Unread,
             _ => ReadState::Unknown,
@@ -29,10 +29,10 @@ impl Versions<'_> {
     pub(crate) fn is_unread(self, object: PayloadId<'_>, version: u64) -> bool {
         let tasks = self.state.tasks_with(object);
         let mut holders = tasks
-            .filter(|it| held_version(it, object.id) == version)
+            .filter(|task| held_version(task, object.id) == version)
             .peekable();
         holders.peek().is_some()
-            && holders.all(|it| self.read_state(it, object.id) == ReadState::Unread)
+            && holders.all(|task| self.read_state(task, object.id) == ReadState::Unread)
     }
 
     /// Keeps at most one read for each of the task's objects.
@@ -40,7 +40,7 @@ impl Versions<'_> {
         let is_known = |id: &str| objects_of(task).any(|object| object.id == id);
         let is_stored = self.state.feature_level() >= REVOCATION_LEVEL;
         let reads = &mut report.reads;
-        reads.retain(|it| is_stored && is_known(&it.object_id));
+        reads.retain(|read| is_stored && is_known(&read.object_id));
         reads.sort_by(|one, other| one.object_id.cmp(&other.object_id));
         reads.dedup_by(|one, other| one.object_id == other.object_id);
     }

@@ -58,7 +58,7 @@ impl FailureStreak {
 
     /// Returns true if a failed task was created after both this time and the first failure.
     pub(crate) fn was_tried_since(&self, at: Option<OffsetDateTime>) -> bool {
-        let [since, last_try] = [self.since, self.last_try].map(|it| date_time(&it?));
+        let [since, last_try] = [self.since, self.last_try].map(|at| date_time(&at?));
         last_try >= since.max(at)
     }
 

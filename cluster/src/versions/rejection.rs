@@ -26,7 +26,7 @@ impl Rejection {
     fn parse(problem: &str) -> Rejection {
         match problem
             .strip_prefix("task ")
-            .and_then(|it| it.split(' ').next())
+            .and_then(|part| part.split(' ').next())
         {
             Some(name) => Rejection {
                 cause: Cause::TaskFailed.into(),
@@ -52,7 +52,7 @@ impl VersionRecord {
 
     /// Returns the rejection if a task's failure caused it.
     pub fn failed_task(&self) -> Option<Rejection> {
-        (self.rejected_for()).filter(|it| it.cause() == Cause::TaskFailed)
+        (self.rejected_for()).filter(|rejection| rejection.cause() == Cause::TaskFailed)
     }
 }
 
@@ -81,7 +81,7 @@ mod tests {
             ("an old value", Some(Cause::Other)),
         ] {
             let found = record(problem, None).rejected_for();
-            assert_eq!(found.map(|it| it.cause()), cause);
+            assert_eq!(found.map(|rejection| rejection.cause()), cause);
         }
     }
 

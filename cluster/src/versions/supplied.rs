@@ -57,7 +57,7 @@ impl State {
         let (kind, id, key, spec) = match op {
             // A new supplier's data always applies.
             Op::UpdateSecret(op) if op.origin_change.is_some() => {
-                return match op.spec.as_ref().filter(|it| !it.data.is_empty()) {
+                return match op.spec.as_ref().filter(|spec| !spec.data.is_empty()) {
                     Some(spec) => self.check_deployed_data(
                         PayloadId::secret(&op.secret_id),
                         spec.templating.as_deref(),
@@ -68,12 +68,14 @@ impl State {
             }
             Op::UpdateSecret(op) => {
                 let spec = op.spec.as_mut();
-                let spec = spec.map(|it| (&mut it.annotations, &it.templating, &mut it.data));
+                let spec =
+                    spec.map(|spec| (&mut spec.annotations, &spec.templating, &mut spec.data));
                 (Kind::Secret, &op.secret_id, &mut op.digest_key, spec)
             }
             Op::UpdateConfig(op) => {
                 let spec = op.spec.as_mut();
-                let spec = spec.map(|it| (&mut it.annotations, &it.templating, &mut it.data));
+                let spec =
+                    spec.map(|spec| (&mut spec.annotations, &spec.templating, &mut spec.data));
                 (Kind::Config, &op.config_id, &mut op.digest_key, spec)
             }
             _ => return Ok(()),

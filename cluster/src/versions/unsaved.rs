@@ -40,8 +40,8 @@ impl HeldValues {
         /// The field's tag and length.
         const PREFIX_BYTES: usize = 4;
         let mut bytes = 0;
-        self.values.retain(|it| {
-            bytes += PREFIX_BYTES + it.encoded_len();
+        self.values.retain(|value| {
+            bytes += PREFIX_BYTES + value.encoded_len();
             bytes <= max_bytes
         });
         self.is_partial |= bytes > max_bytes;
@@ -64,12 +64,14 @@ impl Node {
 
     /// Returns true if this node's values prevented its last attempt to rejoin after a recovery.
     pub fn is_blocked(&self) -> bool {
-        self.unsaved_values.iter().any(|it| !it.is_clear())
+        self.unsaved_values.iter().any(|held| !held.is_clear())
     }
 
     /// Returns the values that would be lost if this node rejoined after a recovery.
     pub fn values_at_risk(&self) -> &[HeldValue] {
-        self.unsaved_values.as_ref().map_or(&[], |it| &it.values)
+        self.unsaved_values
+            .as_ref()
+            .map_or(&[], |held| &held.values)
     }
 }
 
@@ -125,7 +127,7 @@ impl<'a> UnsavedValues<'a> {
     pub fn unsaved_values(self, node: &Node, mut report: HeldValues) -> HeldValues {
         let recorded = node.values_at_risk().iter();
         let mut recorded: BTreeMap<_, _> = recorded
-            .map(|it| ((it.object_id.clone(), it.version), it))
+            .map(|value| ((value.object_id.clone(), value.version), value))
             .collect();
         let mut has_new_value = false;
         report.values.retain_mut(|held| {
@@ -137,12 +139,12 @@ impl<'a> UnsavedValues<'a> {
             {
                 return false;
             }
-            if let Some(known) = known.filter(|it| it.task_id == held.task_id)
+            if let Some(known) = known.filter(|value| value.task_id == held.task_id)
                 && held.digest.is_empty()
             {
                 held.digest.clone_from(&known.digest);
             }
-            has_new_value |= known.is_none_or(|it| it.digest != held.digest);
+            has_new_value |= known.is_none_or(|value| value.digest != held.digest);
             true
         });
         // A task that keeps running isn't a reason to block the node. If the node is blocked anyway,
@@ -158,28 +160,29 @@ impl<'a> UnsavedValues<'a> {
         // A node can rejoin if all of its listed values are gone. If it must still wait, keep the
         // missing values in the list so that they don't appear to have been saved.
         if !report.is_clear() {
-            let gone = recorded.into_values().map(|it| HeldValue {
-                is_gone: it.is_gone || !report.is_partial,
-                ..it.clone()
+            let gone = recorded.into_values().map(|value| HeldValue {
+                is_gone: value.is_gone || !report.is_partial,
+                ..value.clone()
             });
             report.values.extend(gone);
         }
         report.truncate(MAX_RECORDED_BYTES);
-        (report.values)
-            .sort_by_cached_key(|it| (it.name.clone(), it.version, it.object_id.clone()));
+        (report.values).sort_by_cached_key(|value| {
+            (value.name.clone(), value.version, value.object_id.clone())
+        });
         report
     }
 
     /// Returns true if a node is blocked, but the managers now have all of its values.
     pub fn has_saved_all(self, node: &Node) -> bool {
         node.is_blocked()
-            && node.unsaved_values.iter().all(|it| !it.is_partial)
-            && (node.values_at_risk().iter()).all(|it| self.has_saved(&node.id, it))
+            && node.unsaved_values.iter().all(|held| !held.is_partial)
+            && (node.values_at_risk().iter()).all(|value| self.has_saved(&node.id, value))
     }
 
     /// Returns true if a blocked node may rejoin, as long as it doesn't report any other values.
     pub fn is_released(self, node: &Node) -> bool {
-        node.unsaved_values.iter().any(|it| it.is_approved) && self.has_saved_all(node)
+        node.unsaved_values.iter().any(|held| held.is_approved) && self.has_saved_all(node)
     }
 
     /// Returns true if the managers have a value that a node reported. Don't tell the node.
@@ -198,14 +201,15 @@ impl<'a> UnsavedValues<'a> {
             .state
             .full_history(PayloadId::new(held.kind(), id))?
             .present;
-        self.saved_version(held).filter(|&it| it != current)
+        self.saved_version(held)
+            .filter(|&version| version != current)
     }
 
     /// Returns the number of a version that has a reported value, preferring the current one.
     pub(crate) fn saved_version(self, held: &HeldValue) -> Option<u64> {
         let id = self.state.payload_id(held.kind(), &held.name)?;
         let history = self.state.full_history(PayloadId::new(held.kind(), id))?;
-        let numbers = history.versions.iter().rev().map(|it| it.number);
+        let numbers = history.versions.iter().rev().map(|version| version.number);
         std::iter::once(history.present)
             .chain(numbers)
             .find(|&number| self.version_matches(id, number, held))
@@ -214,8 +218,10 @@ impl<'a> UnsavedValues<'a> {
     /// Returns true if a session wouldn't stop any of the node's tasks that have these values.
     pub fn keeps_tasks_running(self, node_id: &str, values: &[HeldValue]) -> bool {
         values.iter().all(|held| {
-            self.state.task(&held.task_id).is_some_and(|it| {
-                it.node_id == node_id && it.desired_state() < TaskState::Shutdown && !is_final(it)
+            self.state.task(&held.task_id).is_some_and(|task| {
+                task.node_id == node_id
+                    && task.desired_state() < TaskState::Shutdown
+                    && !is_final(task)
             })
         })
     }
@@ -234,10 +240,10 @@ impl<'a> UnsavedValues<'a> {
         self,
         object: PayloadId<'_>,
     ) -> impl Iterator<Item = &'a HeldValue> {
-        let held = self.state.nodes().flat_map(|it| it.values_at_risk());
-        held.filter(move |it| {
-            it.kind() == object.kind
-                && self.state.payload_id(object.kind, &it.name) == Some(object.id)
+        let held = self.state.nodes().flat_map(|node| node.values_at_risk());
+        held.filter(move |value| {
+            value.kind() == object.kind
+                && self.state.payload_id(object.kind, &value.name) == Some(object.id)
         })
     }
 
@@ -245,7 +251,7 @@ impl<'a> UnsavedValues<'a> {
         let since = self
             .state
             .node(node_id)
-            .and_then(|it| it.unsaved_values.as_ref()?.since);
+            .and_then(|node| node.unsaved_values.as_ref()?.since);
         let times = time.zip(since.or_else(|| self.state.recovered_at()));
         times.is_some_and(|(time, recovered_at)| micros(&time) >= micros(&recovered_at))
     }
@@ -258,7 +264,7 @@ impl<'a> UnsavedValues<'a> {
             .unwrap_or_default();
         let created_at = history
             .version(history.present)
-            .and_then(|it| it.created_at);
+            .and_then(|version| version.created_at);
         self.is_after_recovery(node_id, created_at)
             && (self.state.secret(id).zip(self.state.secret_payload(id)))
                 .is_some_and(|(secret, data)| self.is_from_source(secret, &data))
@@ -270,8 +276,10 @@ impl<'a> UnsavedValues<'a> {
         let history = self
             .state
             .full_history(PayloadId::new(held.kind(), &held.object_id));
-        let record = history.as_ref().and_then(|it| it.version(held.version));
-        record.is_none_or(|it| self.is_after_recovery(node_id, it.created_at))
+        let record = history
+            .as_ref()
+            .and_then(|history| history.version(held.version));
+        record.is_none_or(|version| self.is_after_recovery(node_id, version.created_at))
     }
 
     /// Returns true if a value's source makes saving it unnecessary. The source has its own copy,
@@ -288,7 +296,9 @@ impl<'a> UnsavedValues<'a> {
             .payload_id(held.kind(), &held.name)
             .is_some_and(|id| {
                 let mut tasks = self.state.tasks_with(PayloadId::new(held.kind(), id));
-                tasks.any(|it| it.node_id == node_id && observed_state(it) >= TaskState::Assigned)
+                tasks.any(|task| {
+                    task.node_id == node_id && observed_state(task) >= TaskState::Assigned
+                })
             })
     }
 
@@ -299,11 +309,11 @@ impl<'a> UnsavedValues<'a> {
             .is_some_and(|id| {
                 self.state
                     .tasks_with(PayloadId::new(held.kind(), id))
-                    .any(|it| {
-                        it.node_id == node_id
+                    .any(|task| {
+                        task.node_id == node_id
                             && (TaskState::Assigned..=TaskState::Running)
-                                .contains(&observed_state(it))
-                            && self.version_matches(id, wanted_version(it, id), held)
+                                .contains(&observed_state(task))
+                            && self.version_matches(id, wanted_version(task, id), held)
                     })
             })
     }
@@ -319,7 +329,7 @@ impl<'a> UnsavedValues<'a> {
         let retained = self.state.retained(&held.name).filter(|_| !held.is_config);
         retained.is_some_and(|retained| {
             let mut all = retained.all_data();
-            all.any(|it| held.matches(&self.state.cipher.open(&it.sealed)))
+            all.any(|data| held.matches(&self.state.cipher.open(&data.sealed)))
         })
     }
 }

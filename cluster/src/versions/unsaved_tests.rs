@@ -194,9 +194,9 @@ fn a_partial_report_holds_the_node_even_if_it_lists_nothing() {
 #[test]
 fn saving_many_versions_does_not_erase_the_first_ones() {
     let mut state = recovered();
-    let values = (2..20).map(|it| HeldValue {
-        version: it.into(),
-        ..held("db", &[it])
+    let values = (2..20).map(|byte| HeldValue {
+        version: byte.into(),
+        ..held("db", &[byte])
     });
     connect(&mut state, values.collect(), false);
     for data in 2..20 {

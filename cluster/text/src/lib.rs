@@ -39,7 +39,7 @@ pub fn escape_for_display<'a>(text: &'a str, kept: &[char]) -> Cow<'a, str> {
 /// where a command ends. A shell without `$'...'` reads a different word, but still only one.
 pub fn shell_word(text: impl AsRef<OsStr>) -> String {
     let text = text.as_ref().to_string_lossy();
-    let is_plain = |it: char| it.is_ascii_alphanumeric() || "-_./:@,+=".contains(it);
+    let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_./:@,+=".contains(c);
     // In zsh, `=name` expands to the path of a program.
     if !text.is_empty() && !text.starts_with('=') && text.chars().all(is_plain) {
         return text.into_owned();

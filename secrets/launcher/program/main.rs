@@ -26,15 +26,15 @@ const NOT_FOUND: i32 = 127;
 fn main(mut arguments: &mut [Text], environment: &[Text]) -> ! {
     // An image's entrypoint may expect its own init process at the launcher's path.
     let mut signals_group = find(environment, b"TINI_KILL_PROCESS_GROUP").is_some();
-    while let Some(flag @ (b"-g" | b"-s")) = arguments.get(1).map(|it| it.bytes()) {
+    while let Some(flag @ (b"-g" | b"-s")) = arguments.get(1).map(|arg| arg.bytes()) {
         // `-s` asks for orphans to be reaped, which PID 1 always does.
         signals_group |= flag == b"-g";
         arguments = &mut arguments[1..];
     }
-    let is_option = |it: &Text| it.bytes().starts_with(b"-") && it.bytes() != b"--";
+    let is_option = |text: &Text| text.bytes().starts_with(b"-") && text.bytes() != b"--";
     let has_unknown_option = arguments.get(1).is_some_and(is_option);
     // As in tini, the first `--` is optional, and it may also follow the program's name.
-    if let Some(separator) = arguments.iter().position(|it| it.bytes() == b"--") {
+    if let Some(separator) = arguments.iter().position(|arg| arg.bytes() == b"--") {
         (0..separator)
             .rev()
             .for_each(|at| arguments.swap(at, at + 1));
@@ -58,7 +58,8 @@ fn main(mut arguments: &mut [Text], environment: &[Text]) -> ! {
         name == LAUNCHER_VARIABLE.as_bytes() || variables.clone().any(|(own, _)| own == name)
     };
     let kept = environment[..environment.len() - 1].iter().copied();
-    let kept = kept.filter(|it| !split_entry(it.bytes()).is_some_and(|it| is_replaced(it.0)));
+    let kept =
+        kept.filter(|entry| !split_entry(entry.bytes()).is_some_and(|pair| is_replaced(pair.0)));
     let added = variables
         .clone()
         .map(|(name, path)| read_variable(name, path));
@@ -75,7 +76,9 @@ fn split_entry(entry: &[u8]) -> Option<(&[u8], &[u8])> {
 }
 
 fn find(environment: &[Text], name: &[u8]) -> Option<&'static [u8]> {
-    let mut entries = environment.iter().filter_map(|it| split_entry(it.bytes()));
+    let mut entries = environment
+        .iter()
+        .filter_map(|entry| split_entry(entry.bytes()));
     Some(entries.find(|(own, _)| *own == name)?.1)
 }
 

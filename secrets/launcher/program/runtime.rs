@@ -53,7 +53,7 @@ unsafe extern "C" fn memcmp(one: *const u8, other: *const u8, count: usize) -> i
     // SAFETY: the caller guarantees that both ranges are valid.
     let byte = |text: *const u8, at: usize| i32::from(unsafe { text.add(at).read_volatile() });
     let mut differences = (0..count).map(|at| byte(one, at) - byte(other, at));
-    differences.find(|it| *it != 0).unwrap_or(0)
+    differences.find(|difference| *difference != 0).unwrap_or(0)
 }
 
 #[unsafe(no_mangle)]

@@ -17,7 +17,7 @@ impl Text {
     pub const END: Text = Text(ptr::null());
 
     pub fn join(parts: &[&[u8]]) -> Text {
-        let text = allocate::<u8>(parts.iter().map(|it| it.len()).sum::<usize>() + 1);
+        let text = allocate::<u8>(parts.iter().map(|count| count.len()).sum::<usize>() + 1);
         for (slot, byte) in text.iter_mut().zip(parts.iter().copied().flatten()) {
             *slot = *byte;
         }
@@ -164,7 +164,7 @@ pub fn write_error(text: &[u8]) {
 
 /// Returns only if it fails. Both lists must end with [`Text::END`].
 pub fn execute(path: Text, arguments: &[Text], environment: &[Text]) -> Errno {
-    let lists = [arguments, environment].map(|it| it.as_ptr() as usize);
+    let lists = [arguments, environment].map(|list| list.as_ptr() as usize);
     // SAFETY: the kernel only reads the strings, and it checks their addresses.
     let result = unsafe { call(EXECVE, &[path.0 as usize, lists[0], lists[1]]) };
     result.err().unwrap_or(Errno::NO_EXEC)

@@ -57,7 +57,7 @@ async fn check_reads(server: &Server, current: &Vault) {
     assert_eq!(server.read(current, "shop/db").await.unwrap(), "é\n");
     assert_eq!(server.read(current, "shop/a b?c").await.unwrap(), "odd");
     assert_eq!(server.logins(), 1);
-    let old = server.client(|it| it.mount = "old".into());
+    let old = server.client(|settings| settings.mount = "old".into());
     fails(server.read(&old, "shop/missing").await, "doesn't exist");
     assert_eq!(server.read(&old, "shop/db").await.unwrap(), "one");
 }
@@ -69,17 +69,32 @@ async fn check_settings(server: &Server) {
             problem,
         );
     };
-    rejects("ignores namespaces", |it| it.namespace = "team".into()).await;
-    rejects("mount exists", |it| it.mount = "missing".into()).await;
-    rejects("path inside", |it| it.mount = "secret/data".into()).await;
-    rejects("unsupported kind", |it| it.mount = "auth/token".into()).await;
-    rejects("isn't enabled", |it| it.auth_mount = "missing".into()).await;
-    rejects("role doesn't exist", |it| it.login = jwt("missing")).await;
-    rejects("bound_audiences", |it| it.login = jwt("other")).await;
+    rejects("ignores namespaces", |settings| {
+        settings.namespace = "team".into()
+    })
+    .await;
+    rejects("mount exists", |settings| settings.mount = "missing".into()).await;
+    rejects("path inside", |settings| {
+        settings.mount = "secret/data".into()
+    })
+    .await;
+    rejects("unsupported kind", |settings| {
+        settings.mount = "auth/token".into()
+    })
+    .await;
+    rejects("isn't enabled", |settings| {
+        settings.auth_mount = "missing".into()
+    })
+    .await;
+    rejects("role doesn't exist", |settings| {
+        settings.login = jwt("missing")
+    })
+    .await;
+    rejects("bound_audiences", |settings| settings.login = jwt("other")).await;
 }
 
 async fn check_tokens(server: &Server, current: &Vault) {
-    let short = server.client(|it| it.login = jwt("short"));
+    let short = server.client(|settings| settings.login = jwt("short"));
     server.read(&short, "shop/db").await.unwrap();
     let (tokens, logins) = (server.tokens().await, server.logins());
     eventually("a token expires", async || server.tokens().await < tokens).await;
@@ -95,7 +110,7 @@ async fn check_app_role(server: &Server) {
     let created = server.post(path, json!({})).await;
     let client = |secret_id: &str| {
         let (role_id, secret_id) = ("id".to_owned(), Zeroizing::new(secret_id.to_owned()));
-        server.client(|it| it.login = Login::AppRole { role_id, secret_id })
+        server.client(|settings| settings.login = Login::AppRole { role_id, secret_id })
     };
     // Without the pause, these attempts would also lock out the correct secret ID.
     let wrong = client("wrong");

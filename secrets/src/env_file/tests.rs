@@ -140,7 +140,7 @@ fn lines_that_a_stack_reads_differently_are_found() {
     let values = file
         .entries
         .iter()
-        .map(|it| str::from_utf8(&it.value).unwrap());
+        .map(|entry| str::from_utf8(&entry.value).unwrap());
     assert!(values.eq(["\"one\"", "pier #9", "a=b#c", "''", "end "]));
     assert!(lines_unlike_stack(text, &file).is_empty());
 }

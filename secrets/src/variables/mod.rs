@@ -16,7 +16,7 @@ pub fn is_valid_name(name: &str) -> bool {
         && !name.starts_with(|first: char| first.is_ascii_digit())
         && name
             .bytes()
-            .all(|it| it.is_ascii_alphanumeric() || it == b'_')
+            .all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
 }
 
 #[cfg(test)]

@@ -33,7 +33,7 @@ pub fn plaintext_password(entry: &str) -> Option<&str> {
     let is_named = ENDINGS.iter().chain(&LAST_WORDS).any(has_ending) && name != "PWD";
     let is_harmless = value.is_empty()
         || value.contains("/run/secrets/")
-        || SWITCHES.iter().any(|it| value.eq_ignore_ascii_case(it));
+        || SWITCHES.iter().any(|name| value.eq_ignore_ascii_case(name));
     (is_named && !is_harmless || has_url_password(value)).then_some(name)
 }
 

@@ -118,7 +118,7 @@ pub(crate) fn wakeups(pid: u32) -> Result<BTreeMap<OsString, u64>> {
         // The thread may have exited.
         let status = fs::read_to_string(thread.path().join("status")).unwrap_or_default();
         let mut lines = status.lines();
-        if let Some(count) = lines.find_map(|it| it.strip_prefix("voluntary_ctxt_switches:")) {
+        if let Some(count) = lines.find_map(|line| line.strip_prefix("voluntary_ctxt_switches:")) {
             counts.insert(thread.file_name(), count.trim().parse()?);
         }
     }

@@ -64,7 +64,7 @@ fn frames() -> Vec<u8> {
 fn messages(input: &[u8], is_tty: bool) -> bool {
     let messages = fuzz::log_messages(input, is_tty);
     for html in &messages {
-        let is_unsafe = |it: char| it.is_control() || matches!(it, '<' | '>' | '"' | '\u{202e}');
+        let is_unsafe = |c: char| c.is_control() || matches!(c, '<' | '>' | '"' | '\u{202e}');
         assert!(!html.contains(is_unsafe), "{html:?}");
     }
     !messages.is_empty()
@@ -117,7 +117,7 @@ fn form(input: &[u8]) -> bool {
     assert!(
         query
             .bytes()
-            .all(|it| it.is_ascii_alphanumeric() || b"*-._+%=&".contains(&it))
+            .all(|byte| byte.is_ascii_alphanumeric() || b"*-._+%=&".contains(&byte))
     );
     assert!(!query.split('&').any(|pair| pair.starts_with("token=")));
     assert_eq!(fuzz::reload_link(&options, query), link);
@@ -127,7 +127,7 @@ fn form(input: &[u8]) -> bool {
 /// Checks that a task's output can't control the terminal of `waxseal service logs`.
 fn terminal(input: &[u8]) -> bool {
     let shown = waxseal::fuzz::log_text([input].into_iter());
-    assert!(!shown.contains(|it: char| it.is_control() && it != '\n' && it != '\t'));
+    assert!(!shown.contains(|c: char| c.is_control() && c != '\n' && c != '\t'));
     assert_eq!(
         waxseal::fuzz::log_text(input.chunks(3)),
         shown,

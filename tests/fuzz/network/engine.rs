@@ -156,12 +156,14 @@ fn seeds() -> Vec<Vec<u8>> {
         for (method, operation) in methods.as_object().expect("methods") {
             let line = format!("{} {path}", method.to_uppercase());
             let parameters = operation["parameters"].as_array().into_iter().flatten();
-            let query = parameters.filter(|it| it["in"] == "query").map(|it| {
-                match it["name"].as_str().expect("a name") {
-                    "filters" => "filters=%7B%22label%22:[%22a=b%22]%7D&".to_owned(),
-                    name => format!("{name}=1&"),
-                }
-            });
+            let query = parameters
+                .filter(|parameter| parameter["in"] == "query")
+                .map(
+                    |parameter| match parameter["name"].as_str().expect("a name") {
+                        "filters" => "filters=%7B%22label%22:[%22a=b%22]%7D&".to_owned(),
+                        name => format!("{name}=1&"),
+                    },
+                );
             let query: String = query.collect();
             let schema = &operation["requestBody"]["content"]["application/json"]["schema"];
             seeds.push(format!("{line}\n{{}}"));

@@ -147,9 +147,9 @@ fn manifest(input: &[u8]) -> bool {
 }
 
 fn health_check(input: &[u8]) -> bool {
-    let check = fuzz::health_check(input).inspect_err(|it| assert_printable(&it.to_string()));
+    let check = fuzz::health_check(input).inspect_err(|error| assert_printable(&error.to_string()));
     check
-        .inspect(|it| assert!(it.test.len() <= 1 && !it.time_to_fail().is_negative()))
+        .inspect(|check| assert!(check.test.len() <= 1 && !check.time_to_fail().is_negative()))
         .is_ok()
 }
 
@@ -159,7 +159,7 @@ fn challenge(input: &[u8]) -> bool {
         let values = text.split(|byte| *byte == b'\n').take(100);
         let values = values.filter_map(|line| HeaderValue::from_bytes(line).ok());
         fuzz::challenge(&HeaderMap::from_iter(
-            values.map(|it| (WWW_AUTHENTICATE, it)),
+            values.map(|value| (WWW_AUTHENTICATE, value)),
         ))
     };
     let found = parse(input);
@@ -175,7 +175,7 @@ fn challenge(input: &[u8]) -> bool {
 fn token(input: &[u8]) -> bool {
     let token = fuzz::token(input);
     token
-        .inspect(|it| assert!((1..input.len()).contains(&it.len())))
+        .inspect(|text| assert!((1..input.len()).contains(&text.len())))
         .is_some()
 }
 
@@ -198,13 +198,13 @@ fn reference(input: &[u8]) -> bool {
     // The parts go into a URL without escaping.
     assert!(
         text.bytes()
-            .all(|it| it.is_ascii_alphanumeric() || b"./:@_-+[]".contains(&it))
+            .all(|byte| byte.is_ascii_alphanumeric() || b"./:@_-+[]".contains(&byte))
     );
     assert!(
         image
             .path
             .split('/')
-            .all(|it| !it.is_empty() && !it.starts_with('.'))
+            .all(|part| !part.is_empty() && !part.starts_with('.'))
     );
     let expected = ImageReference {
         tag: image.tag.or(Some("latest")),

@@ -223,7 +223,11 @@ fn resource(line: &str) -> String {
         let number = segment
             .strip_prefix('v')
             .filter(|number| !number.is_empty());
-        number.is_some_and(|number| number.bytes().all(|it| it == b'.' || it.is_ascii_digit()))
+        number.is_some_and(|number| {
+            number
+                .bytes()
+                .all(|byte| byte == b'.' || byte.is_ascii_digit())
+        })
     };
     let mut segments = decoded.split('/').skip(1).peekable();
     segments.next_if(is_version);
@@ -237,12 +241,13 @@ fn request(socket: &str, input: &[u8]) -> bool {
     let mut input = input.to_vec();
     if let Some(at) = input
         .windows(UNKNOWN_LENGTH.len())
-        .position(|it| it == UNKNOWN_LENGTH)
+        .position(|window| window == UNKNOWN_LENGTH)
     {
         let length = input.len() - at - UNKNOWN_LENGTH.len();
         input.splice(at + 1..at + 2, length.to_string().into_bytes());
     }
-    let (response, seen) = WORLD.with(|it| it.exchange(socket, &input, ENGINE_JSON.as_bytes()));
+    let (response, seen) =
+        WORLD.with(|world| world.exchange(socket, &input, ENGINE_JSON.as_bytes()));
     for line in &seen {
         assert!(
             !SWARM_PATHS.contains(&&*resource(line)),
@@ -258,7 +263,7 @@ fn request(socket: &str, input: &[u8]) -> bool {
 /// Checks that the client gets a response, whatever the engine sends.
 fn response(request: &str, body: &[u8]) -> bool {
     let request = format!("{request} HTTP/1.1\r\n\r\n");
-    let (response, _) = WORLD.with(|it| it.exchange("admin", request.as_bytes(), body));
+    let (response, _) = WORLD.with(|world| world.exchange("admin", request.as_bytes(), body));
     assert!(response.starts_with(b"HTTP/1.1 "), "there is no response");
     response.starts_with(b"HTTP/1.1 200")
 }

@@ -250,7 +250,7 @@ fn framing(input: &[u8]) -> bool {
     assert_eq!(fuzz::is_within_limit(input.chunks(3), 100), is_within);
     let first = input
         .get(1..5)
-        .and_then(|it| it.try_into().ok())
+        .and_then(|digest| digest.try_into().ok())
         .map(u32::from_be_bytes);
     assert!(!is_within || first <= Some(100));
     is_within
@@ -335,7 +335,7 @@ fn append(input: &[u8]) -> bool {
     let ids = accepted
         .prev
         .iter()
-        .chain(accepted.entries.iter().flat_map(|it| &it.id));
+        .chain(accepted.entries.iter().flat_map(|id| &id.id));
     assert!(ids.is_sorted_by(|a, b| a.index.checked_add(1) == Some(b.index) && a.term <= b.term));
     true
 }

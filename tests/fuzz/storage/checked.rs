@@ -124,8 +124,8 @@ fn unlock_history(input: &[u8]) -> bool {
     assert!(
         again
             .iter()
-            .map(|it| it.at)
-            .eq(entries.iter().map(|it| it.at))
+            .map(|entry| entry.at)
+            .eq(entries.iter().map(|entry| entry.at))
     );
     true
 }

@@ -184,7 +184,7 @@ fn write_files(input: &[u8]) -> DangerSimDisk {
             sections.next().unwrap_or_default(),
         ),
     );
-    if let Some(description) = sections.next().filter(|it| !it.is_empty()) {
+    if let Some(description) = sections.next().filter(|section| !section.is_empty()) {
         write("snapshot-0000000000000001.snap", snapshot_file(description));
     }
     let mut segments = vec![Segment::new(1, 0, None)];

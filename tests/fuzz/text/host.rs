@@ -182,7 +182,7 @@ fn interfaces(input: &[u8]) -> bool {
 fn systemd(input: &[u8]) -> bool {
     let error = native::systemd_error(input).ok().flatten();
     error
-        .inspect(|it| assert!(it.len() <= 64 + 3 * input.len()))
+        .inspect(|error| assert!(error.len() <= 64 + 3 * input.len()))
         .is_some()
 }
 

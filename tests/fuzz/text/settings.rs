@@ -231,7 +231,7 @@ fn labels(input: &[u8]) -> bool {
     let labels = pairs(&text(input));
     let following = RolloutPolicy::of_labels(labels.iter().map(|(key, value)| (&**key, &**value)));
     let is_accepted = following
-        .inspect(|it| assert_ne!(it.parallelism, Some(0)))
+        .inspect(|policy| assert_ne!(policy.parallelism, Some(0)))
         .is_ok();
     let spec = ServiceSpec {
         annotations: Some(Annotations {
@@ -252,7 +252,7 @@ fn labels(input: &[u8]) -> bool {
             settings
                 .dns_names
                 .iter()
-                .all(|it| it.is_ascii() && !it.contains(['*', ' ']))
+                .all(|dns_name| dns_name.is_ascii() && !dns_name.contains(['*', ' ']))
         );
     }
     is_accepted
@@ -326,9 +326,7 @@ fn grant(input: &[u8]) -> bool {
         return false;
     };
     assert!(
-        !grant
-            .value
-            .contains(|it: char| it == '\'' || it.is_control()),
+        !grant.value.contains(|c: char| c == '\'' || c.is_control()),
         "{}",
         grant.flag()
     );
@@ -369,7 +367,7 @@ fn file_reference(input: &[u8]) -> bool {
 fn signal(input: &[u8]) -> bool {
     let number = waxseal_native::signal_number(&text(input));
     number
-        .inspect(|it| assert!((1..=64).contains(it)))
+        .inspect(|value| assert!((1..=64).contains(value)))
         .is_some()
 }
 
@@ -377,7 +375,7 @@ fn generic_resources(input: &[u8]) -> bool {
     let settings: Vec<String> = text(input).lines().map(str::to_owned).collect();
     let resources = waxseal_agent::parse_generic_resources(&settings);
     resources
-        .inspect(|it| assert_eq!(it.len(), settings.len()))
+        .inspect(|resources| assert_eq!(resources.len(), settings.len()))
         .is_ok()
 }
 
@@ -393,7 +391,7 @@ fn socket(input: &[u8]) -> bool {
 fn network(input: &[u8]) -> bool {
     let parsed = text(input).parse::<Cidr>();
     parsed
-        .inspect(|it| assert_eq!(it.to_string().parse(), Ok(*it)))
+        .inspect(|value| assert_eq!(value.to_string().parse(), Ok(*value)))
         .is_ok()
 }
 
@@ -410,7 +408,7 @@ fn advertised(input: &[u8]) -> bool {
     let [listen, advertise] = lines(input);
     let address = waxseal_daemon::fuzz::advertise_address(&listen, &advertise);
     address
-        .inspect(|it| assert!(!it.ip().is_unspecified()))
+        .inspect(|addr| assert!(!addr.ip().is_unspecified()))
         .is_some()
 }
 
@@ -437,7 +435,7 @@ fn vault_address(input: &[u8]) -> bool {
     if !url.starts_with("https://") {
         let url: Uri = url.parse().expect("a loopback URL");
         let host = url.host().expect("a host").trim_matches(['[', ']']);
-        assert!(host == "localhost" || host.parse().is_ok_and(|it: IpAddr| it.is_loopback()));
+        assert!(host == "localhost" || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback()));
     }
     true
 }

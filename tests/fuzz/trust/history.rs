@@ -81,7 +81,7 @@ fn only_the_genuine_summary_verifies(input: &[u8]) -> String {
     let (held, genuine) = &*GENUINE;
     let Some(verified) = SignedTrust::decode(input)
         .ok()
-        .and_then(|it| history::verify(held, &it))
+        .and_then(|signed| history::verify(held, &signed))
     else {
         return String::new();
     };

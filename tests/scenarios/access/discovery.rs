@@ -206,8 +206,10 @@ fn prometheus_targets(
         let targets = response["data"]["droppedTargets"].as_array();
         let targets = targets.context("no targets")?;
         let count = |job: &str| {
-            let jobs = targets.iter().map(|it| &it["discoveredLabels"]["job"]);
-            jobs.filter(|it| *it == job).count()
+            let jobs = targets
+                .iter()
+                .map(|target| &target["discoveredLabels"]["job"]);
+            jobs.filter(|other| *other == job).count()
         };
         // A service without a virtual IP isn't a target.
         ensure!(count("tasks") == 2 && count("nodes") == 1, "{response}");

@@ -216,7 +216,8 @@ fn a_user_can_keep_the_key_and_use_a_new_host_immediately() -> Result<()> {
         let request = "openssl req -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj \
                        /CN=admin -keyout tls/docker/key.pem -out alice.csr";
         ensure!(tool(dir, request)?.code == 0);
-        let [csr, tar] = ["alice.csr", "alice.tar"].map(|it| dir.join(it).display().to_string());
+        let [csr, tar] =
+            ["alice.csr", "alice.tar"].map(|name| dir.join(name).display().to_string());
         let create = ["user", "context", "alice", "--csr", &csr, "-o", &tar];
         manager.cli.ok(&create)?;
         ensure!(tool(dir, "tar -rf alice.tar tls/docker/key.pem")?.code == 0);
@@ -316,7 +317,7 @@ fn contexts_survive_a_root_rotation_but_not_a_restore_or_a_new_access_ca() -> Re
         old.docker.ok(&["swarm", "ca", "--rotate"])?;
         works(&alice)?;
         let [pass, backup] =
-            ["pass", "backup"].map(|it| scene.dir().join(it).display().to_string());
+            ["pass", "backup"].map(|name| scene.dir().join(name).display().to_string());
         fs::write(&pass, "correct horse battery staple")?;
         old.cli
             .ok(&["backup", "create", "--passphrase-file", &pass, &backup])?;

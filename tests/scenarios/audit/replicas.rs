@@ -76,7 +76,7 @@ fn all_managers_hold_every_acknowledged_change_exactly_once() -> Result<()> {
         old.cli.ok_with_input(&words, export.as_bytes())?;
         // 4. The log has exactly one record for each secret, acknowledged or not.
         let mut created = BTreeMap::new();
-        for line in export.lines().filter(|it| it.contains("secret.create")) {
+        for line in export.lines().filter(|line| line.contains("secret.create")) {
             let record: Value = serde_json::from_str(line)?;
             let name = record["secret"].as_str().context("no name")?.to_owned();
             let earlier = created.insert(name, record["secret_id"].clone());

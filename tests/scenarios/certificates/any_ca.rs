@@ -247,7 +247,7 @@ fn an_engine_that_is_left_behind_is_told_to_join_again() -> Result<()> {
         let directory = scene.dir().join("ca");
         super::external_ca::intermediates(&directory)?;
         let manager = scene.waxseal("manager")?;
-        let files = ["ours-chain.pem", "ours.key"].map(|it| directory.join(it));
+        let files = ["ours-chain.pem", "ours.key"].map(|name| directory.join(name));
         super::external_ca::init(&manager, &files[0], &files[1])?;
         let mut engine = scene.dockerd("engine")?;
         engine.join(&manager.worker_token()?, &manager.remote())?;
@@ -381,7 +381,7 @@ fn files_work_as_pkis_hand_them_out() -> Result<()> {
         // 3. For PKCS#12, the error has a command whose result works.
         let error = fails(&files("all.p12", "all.p12"), "openssl pkcs12")?;
         let mut quoted = error.split('`');
-        let command = quoted.find(|it| it.starts_with("openssl pkcs12"));
+        let command = quoted.find(|command| command.starts_with("openssl pkcs12"));
         let command = command.context("the error has no command")?;
         let secrets = "-passin 'pass:correct horse' -passout file:passphrase";
         shell(&ca.dir, &format!("{command} {secrets}"))?;

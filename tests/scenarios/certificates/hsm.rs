@@ -93,7 +93,9 @@ impl Adapter {
         if let Some(chain) = caller.map(certificate) {
             // OpenSSL can't read the PEM headers in a node's key file.
             let key = fs::read_to_string(chain.with_extension("key"))?;
-            let lines = key.lines().filter(|it| !it.is_empty() && !it.contains(':'));
+            let lines = key
+                .lines()
+                .filter(|line| !line.is_empty() && !line.contains(':'));
             let key = lines.collect::<Vec<_>>().join("\n");
             fs::write(self.directory.join("caller.key"), key)?;
             curl.arg("--cert").arg(chain).args(["--key", "caller.key"]);

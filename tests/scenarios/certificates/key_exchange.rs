@@ -110,7 +110,7 @@ fn a_node_offers_the_hybrid_group_and_accepts_older_servers() -> Result<()> {
         let chosen = stream.conn.negotiated_key_exchange_group();
         let found = (
             &reversed,
-            chosen.map(|it| it.name()),
+            chosen.map(|group| group.name()),
             stream.conn.handshake_kind(),
         );
         ensure!(

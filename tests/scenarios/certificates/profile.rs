@@ -75,7 +75,7 @@ fn openssl_accepts_our_chain_and_reads_its_fields() -> Result<()> {
             let history = ["swarm-trust", "swarm-trust-floor"];
             let pem_files = names
                 .iter()
-                .filter(|it| history.iter().all(|name| *it != name));
+                .filter(|other| history.iter().all(|name| *other != name));
             ensure!(pem_files.count() == 3, "{names:?}");
         }
         listener(&manager)?;

@@ -380,7 +380,9 @@ fn check_root_algorithm(property: Property, place: Place) -> Result<()> {
 
 fn matrix() -> Vec<(Property, Place)> {
     let keys = KEYS.iter().map(|kind| Property::Key(kind));
-    let signatures = SIGNATURES.iter().map(|it| Property::Signature(it.0, it.1));
+    let signatures = SIGNATURES
+        .iter()
+        .map(|signature| Property::Signature(signature.0, signature.1));
     let extensions = EXTENSIONS.iter().map(|line| Property::Extension(line));
     let deep = DEEP_EXTENSIONS.iter().map(|line| Property::Extension(line));
     let all = keys.chain(signatures).chain(extensions).chain(deep.clone());
@@ -393,8 +395,8 @@ fn matrix() -> Vec<(Property, Place)> {
 /// Returns true if the text has a list of numbers, an escaped byte, or a long run of digits.
 fn dumps_bytes(text: &str) -> bool {
     let mut lists = text.split('[').skip(1);
-    let mut runs = text.split(|it: char| !it.is_ascii_hexdigit());
-    lists.any(|rest| rest.starts_with(|it: char| it.is_ascii_digit()))
+    let mut runs = text.split(|c: char| !c.is_ascii_hexdigit());
+    lists.any(|rest| rest.starts_with(|c: char| c.is_ascii_digit()))
         || runs.any(|run| run.len() >= 16)
         || text.contains("\\x")
 }

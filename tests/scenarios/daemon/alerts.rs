@@ -19,7 +19,10 @@ fn shipped(name: &str) -> Result<String> {
 }
 
 fn query(swarm: &EngineSwarm, expression: &str) -> Result<Vec<Value>> {
-    let encoded: String = expression.bytes().map(|it| format!("%{it:02x}")).collect();
+    let encoded: String = expression
+        .bytes()
+        .map(|byte| format!("%{byte:02x}"))
+        .collect();
     let response = fetch(
         swarm,
         PROMETHEUS_PORT,
@@ -37,8 +40,8 @@ fn alerts_are(swarm: &EngineSwarm, state: &str, limit: Duration, expected: &[&st
         // The free space on this machine isn't part of the scenario.
         let labels = format!("alertstate=~\"{state}\",code!=\"disk_filling\"");
         let series = query(swarm, &format!("ALERTS{{{labels}}}"))?;
-        let name = |it: &Value| {
-            let [alert, code] = ["alertname", "code"].map(|key| it["metric"][key].as_str());
+        let name = |other: &Value| {
+            let [alert, code] = ["alertname", "code"].map(|key| other["metric"][key].as_str());
             [alert, code]
                 .into_iter()
                 .flatten()
@@ -95,7 +98,7 @@ fn the_alerts_fire_for_a_broken_service_and_for_a_dead_cluster() -> Result<()> {
         swarm.docker().ok(&create.split(' ').collect::<Vec<_>>())?;
         eventually("each service has an alert", SOON, || {
             let alerts = query(&swarm, "ALERTS{alertname=\"WaxsealBroken\"}")?;
-            let is_service = |it: &Value| it["metric"]["kind"] == "service";
+            let is_service = |alert: &Value| alert["metric"]["kind"] == "service";
             ensure!(
                 alerts.len() == 2 && alerts.iter().all(is_service),
                 "{alerts:?}"

@@ -125,7 +125,7 @@ impl Cluster {
     fn elect(&mut self, wanted: usize) -> Result<()> {
         let leader = self.group.leader(wanted)?;
         if leader != wanted {
-            let third = (0..MANAGERS).find(|it| ![leader, wanted].contains(it));
+            let third = (0..MANAGERS).find(|index| ![leader, wanted].contains(index));
             let third = third.context("no third manager")?;
             self.group.nodes[third].kill()?;
             self.write(wanted)?;
@@ -145,7 +145,7 @@ impl Cluster {
 
     /// Injects a fault, checks that the other two managers still accept writes, and reverts it.
     fn inject(&mut self, fault: Fault, victim: usize, leader: usize) -> Result<()> {
-        let others: Vec<_> = (0..MANAGERS).filter(|it| *it != victim).collect();
+        let others: Vec<_> = (0..MANAGERS).filter(|index| *index != victim).collect();
         let cut = |from, to| {
             self.switch
                 .cut_one_way(u8::try_from(from)?, u8::try_from(to)?)

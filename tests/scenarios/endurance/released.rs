@@ -119,7 +119,8 @@ fn backup_is_restored(release: &str) -> Result<()> {
         fs::write(&identity, &recording.expected.identity)?;
         fs::write(&key, &recording.expected.unlock_key)?;
         let backup = recording.dir.join("cluster.backup");
-        let [identity, key, backup] = [identity, key, backup].map(|it| it.display().to_string());
+        let [identity, key, backup] =
+            [identity, key, backup].map(|path| path.display().to_string());
         let verify = ["backup", "verify", "--unlock-key-file", &key, &backup];
         manager.cli.ok(&verify)?;
         // The worker looks for a manager at this address.
@@ -128,7 +129,9 @@ fn backup_is_restored(release: &str) -> Result<()> {
         let restore = restore.split_whitespace().chain([&*identity, &*backup]);
         manager.cli.ok(&restore.collect::<Vec<_>>())?;
         recording.compare(&manager, |route| {
-            RESTORED_ROUTES.iter().any(|it| route.starts_with(it))
+            RESTORED_ROUTES
+                .iter()
+                .any(|prefix| route.starts_with(prefix))
         })?;
         // `waxseal node approve` would wait for the worker, which hasn't started yet.
         let approve = "/waxseal/v1/returns/approve-restored";
@@ -229,7 +232,7 @@ impl<'a> Recording<'a> {
         }
         // A replaced certificate stays valid for a minute, which has passed on the daemons' clocks.
         let list = api.get_mut("/waxseal/v1/certificates");
-        let certificates = list.and_then(|it| it["certificates"].as_array_mut());
+        let certificates = list.and_then(|list| list["certificates"].as_array_mut());
         for certificate in certificates.context("no certificates were recorded")? {
             if certificate["standing"] == "valid" && !certificate["superseded_at"].is_null() {
                 certificate["standing"] = "superseded".into();
@@ -373,7 +376,7 @@ fn earlier_versions_are_intact(manager: &Waxseal, set: &str) -> Result<()> {
         eventually(format!("{set}-reader has version {version}"), SOON, || {
             let files = task_files(manager, &format!("{set}-reader"))?;
             let expected = format!("444 0:0 {}", STANDARD.encode(data));
-            ensure!(files.values().any(|it| *it == expected), "{files:?}");
+            ensure!(files.values().any(|value| *value == expected), "{files:?}");
             Ok(())
         })?;
     }

@@ -96,7 +96,8 @@ fn upgrade(release: &str, old_level: u32) -> Result<()> {
         for index in 0..MANAGERS {
             let names = cluster.node(index).secret_names()?;
             let mut secrets = written.secrets.iter();
-            let lost = secrets.find(|it| names.binary_search(&it.name).is_err());
+            let lost =
+                secrets.find(|acknowledged| names.binary_search(&acknowledged.name).is_err());
             ensure!(lost.is_none(), "manager {index} lost {lost:?}");
         }
         println!("the longest time without a write: {:?}", written.outage);
@@ -372,8 +373,8 @@ impl<'a> Cluster<'a> {
         let worker = node_id(&self.node(WORKER).engine)?;
         eventually("the service runs only on the worker", SOON, || {
             let mut tasks = list(manager, "tasks")?;
-            tasks.retain(|it| it["ServiceID"] == service["ID"]);
-            tasks.retain(|it| it["Status"]["State"] == "running");
+            tasks.retain(|task| task["ServiceID"] == service["ID"]);
+            tasks.retain(|task| task["Status"]["State"] == "running");
             let has_moved = tasks.len() == 1 && tasks[0]["NodeID"] == *worker;
             ensure!(has_moved, "{tasks:?}");
             Ok(())
@@ -469,7 +470,12 @@ fn running(node: &Waxseal, service: &str, count: usize) -> Result<BTreeMap<Strin
 fn object_versions(node: &Waxseal) -> Result<BTreeMap<String, String>> {
     let mut versions = BTreeMap::new();
     for kind in ["nodes", "services", "tasks"] {
-        let version = |it: Value| (format!("{kind} {}", it["ID"]), it["Version"].to_string());
+        let version = |object: Value| {
+            (
+                format!("{kind} {}", object["ID"]),
+                object["Version"].to_string(),
+            )
+        };
         versions.extend(list(node, kind)?.into_iter().map(version));
     }
     Ok(versions)

@@ -53,7 +53,7 @@ fn no_kill_leaves_a_task_with_missing_or_mismatched_files() -> Result<()> {
             .managers
             .nodes
             .iter()
-            .map(|it| it.cli.clone())
+            .map(|waxseal| waxseal.cli.clone())
             .collect();
         let is_over = AtomicBool::new(false);
         thread::scope(|scope| {

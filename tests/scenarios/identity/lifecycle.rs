@@ -79,7 +79,10 @@ fn rejects_bad_labels(node: &Waxseal) -> Result<()> {
         ("swarm-manager", "", "can't have an identity"),
     ] {
         let result = create(node, name, flags, &NATIVE);
-        let error = result.err().map(|it| it.to_string()).unwrap_or_default();
+        let error = result
+            .err()
+            .map(|error| error.to_string())
+            .unwrap_or_default();
         // The first part repeats the command.
         let (_, message) = error.split_once("from daemon").unwrap_or_default();
         ensure!(message.contains(expected), "{name} {flags}: {error}");
@@ -158,7 +161,8 @@ fn a_root_that_is_extended_with_the_same_key_reaches_tasks() -> Result<()> {
     scenario("identity-extended", |scene| {
         let node = scene.waxseal("node")?;
         node.init(&[])?;
-        let [cert, key] = ["ca.pem", "ca.key"].map(|it| scene.dir().join(it).display().to_string());
+        let [cert, key] =
+            ["ca.pem", "ca.key"].map(|name| scene.dir().join(name).display().to_string());
         fs::write(&key, waxseal_ca::NodeKey::generate()?.pkcs8_pem())?;
         let import = |days: u32| {
             let line = format!(

@@ -88,7 +88,7 @@ pub(crate) fn short_round_trip(scene: &Scene) -> Result<()> {
     let log = files(&swarm.state_dir(0).join("raft/wal-v3-encrypted"))?;
     let mut segments = log
         .iter()
-        .filter(|(path, _)| path.extension().is_some_and(|it| it == "wal"));
+        .filter(|(path, _)| path.extension().is_some_and(|name| name == "wal"));
     let (path, bytes) = segments.next().context("the log is empty")?;
     ensure!(bytes.len() < 1 << 20, "the engine wrote {}", path.display());
     Ok(())

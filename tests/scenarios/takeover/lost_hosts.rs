@@ -146,10 +146,12 @@ fn the_operator_chooses_between_two_logs_without_a_quorum() -> Result<()> {
         (swarm.daemons[3].cli).ok_with_input(&["unlock"], key.as_bytes())?;
         // 1. Each survivor reports where its log ends.
         let mut ends = Vec::new();
-        for (host, command) in [2, 3].map(|it| (it, recover(&swarm, it, "--lost e0 --lost e1"))) {
+        for (host, command) in
+            [2, 3].map(|index| (index, recover(&swarm, index, "--lost e0 --lost e1")))
+        {
             let (has_succeeded, output) = end(command?)?;
             let (_, rest) = output.split_once("ends at term ").context(output.clone())?;
-            let numbers = rest.split([' ', '.']).filter_map(|it| it.parse().ok());
+            let numbers = rest.split([' ', '.']).filter_map(|part| part.parse().ok());
             ends.push((numbers.take(2).collect::<Vec<u64>>(), host));
             ensure!(!has_succeeded, "{output}");
         }
@@ -184,7 +186,7 @@ fn await_confirmations(swarm: &StockSwarm, hosts: [usize; 2]) -> Result<()> {
 fn play_all(direction: Move, moments: &[Moment], usual: Moment) -> Result<()> {
     let cases = moments
         .iter()
-        .flat_map(|&it| [(it, Host::Key), (it, Host::Other)]);
+        .flat_map(|&moment| [(moment, Host::Key), (moment, Host::Other)]);
     for (index, (moment, host)) in cases.enumerate() {
         let name = format!("{moment:?}/{host:?}");
         let is_selected = match env::var("WAXSEAL_CASE") {
@@ -214,7 +216,10 @@ fn play(scene: &Scene, direction: Move, moment: Moment, host: Host, autolock: bo
     // The first host created the swarm, so it leads, and it is the first to return.
     let lost = usize::from(host == Host::Other);
     let _commands = lose(&mut swarm, direction, moment, lost)?;
-    let survivors: Vec<_> = MANAGERS.into_iter().filter(|it| *it != lost).collect();
+    let survivors: Vec<_> = MANAGERS
+        .into_iter()
+        .filter(|index| *index != lost)
+        .collect();
     // 1. The survivors report the problem.
     eventually("the survivors report the lost host", SOON, || {
         for &host in &survivors {
@@ -235,7 +240,10 @@ fn play(scene: &Scene, direction: Move, moment: Moment, host: Host, autolock: bo
     let removal = format!("would remove manager e{lost} ");
     ensure!(plan.contains(&removal), "{plan}");
     // 2. The operator follows the instructions, and the survivors agree on who is in control.
-    let (old, [first, second]) = (u8::try_from(lost)?, [0, 1].map(|it| survivors[it] as u8));
+    let (old, [first, second]) = (
+        u8::try_from(lost)?,
+        [0, 1].map(|index| survivors[index] as u8),
+    );
     swarm.switch.redirect_manager(WORKER as u8, old, first)?;
     // In a takeover, the managers' hosts must recover both with and without a redirect. Before
     // version 27, an engine needs it, because it keeps using the address at which it joined.
@@ -325,7 +333,8 @@ fn lose(
 impl Moment {
     fn has_come(self, swarm: &StockSwarm) -> bool {
         let lacks_log = |host: &usize| !swarm.state_dir(*host).join(LOG).exists();
-        let has_files = |path: PathBuf| fs::read_dir(path).is_ok_and(|mut it| it.next().is_some());
+        let has_files =
+            |path: PathBuf| fs::read_dir(path).is_ok_and(|mut dir| dir.next().is_some());
         let has_state = |host| has_files(swarm.state_dir(host).join("raft/snap-v3-encrypted"));
         let data = |host: usize, path| swarm.daemons[host].data_root().join(path);
         match self {
@@ -333,7 +342,9 @@ impl Moment {
             Moment::OneRemoved => [1, 2].iter().any(lacks_log),
             Moment::FollowersRemoved => [1, 2].iter().all(lacks_log),
             Moment::LeaderRemoved => lacks_log(&0),
-            Moment::OneJoining => [1, 2].iter().any(|&it| has_files(data(it, "swarm/raft"))),
+            Moment::OneJoining => [1, 2]
+                .iter()
+                .any(|&index| has_files(data(index, "swarm/raft"))),
             // The last host can't confirm while a manager is down.
             Moment::ConfirmedBack => true,
             Moment::Frozen => data(0, "takeover/final-state").exists(),
@@ -341,7 +352,7 @@ impl Moment {
                 has_state(0)
                     && [1, 2]
                         .iter()
-                        .any(|&it| is_returning(&data(it, "takeover/progress.pb")))
+                        .any(|&index| is_returning(&data(index, "takeover/progress.pb")))
             }
             Moment::SecondJoined => has_state(1) || has_state(2),
         }
@@ -368,7 +379,7 @@ fn recover(swarm: &StockSwarm, survivors: &[usize], lost: usize) -> Result<Recov
     };
     let mut commands = survivors
         .iter()
-        .map(|&it| begin(it))
+        .map(|&index| begin(index))
         .collect::<Result<Vec<_>>>()?;
     let importer = eventually("the recovery succeeds on both hosts", RECOVERY, || {
         let mut waiting = Vec::new();

@@ -99,7 +99,7 @@ fn has_floor(worker: &Waxseal, expected: bool) -> Result<()> {
     eventually(format!("a floor exists: {expected}"), SOON, || {
         let text = fs::read_to_string(&path)?;
         ensure!(
-            text.lines().any(|it| it.starts_with("floor ")) == expected,
+            text.lines().any(|line| line.starts_with("floor ")) == expected,
             "{text}"
         );
         Ok(())
@@ -109,7 +109,7 @@ fn has_floor(worker: &Waxseal, expected: bool) -> Result<()> {
 fn is_listed(swarm: &StockSwarm, entry: &str) -> Result<()> {
     eventually(entry, SOON, || {
         let nodes = say(swarm.docker(), "node ls --format {{.Hostname}}={{.Status}}")?;
-        ensure!(nodes.lines().any(|it| it == entry), "{nodes}");
+        ensure!(nodes.lines().any(|line| line == entry), "{nodes}");
         Ok(())
     })
 }

@@ -218,7 +218,10 @@ fn remove(object: &mut Value, pointer: &str) {
 /// Removes the differences in how Docker and Waxseal present the same object.
 fn normalize(object: &mut Value) {
     // Docker shows its default address pool only after it has loaded the swarm from disk.
-    if let Some(pool) = object.get_mut("DefaultAddrPool").filter(|it| it.is_null()) {
+    if let Some(pool) = object
+        .get_mut("DefaultAddrPool")
+        .filter(|pool| pool.is_null())
+    {
         *pool = json!(["10.0.0.0/8"]);
     }
     // Docker shows an endpoint only if the service has an address or a port.
@@ -230,7 +233,7 @@ fn normalize(object: &mut Value) {
     // Waxseal always shows these fields from later API versions.
     if let Some(network) = object
         .as_object_mut()
-        .filter(|it| it.contains_key("EnableIPv6"))
+        .filter(|object| object.contains_key("EnableIPv6"))
     {
         network.entry("EnableIPv4").or_insert(json!(true));
     }

@@ -153,8 +153,8 @@ fn print_reduced(args: &Args, run: &mut Run) -> Result<()> {
         run.played.0.len(),
         run.seed
     )?;
-    let (schedule, seed) = run.reduce(args.reduce, |it| {
-        say!("  it still fails with {} steps", it.0.len())
+    let (schedule, seed) = run.reduce(args.reduce, |schedule| {
+        say!("  it still fails with {} steps", schedule.0.len())
     })?;
     let path = run.keep().join("reduced");
     fs::write(&path, schedule.to_string())?;

@@ -107,7 +107,10 @@ pub(crate) fn outcome(dir: &Path, status: process::ExitStatus) -> Outcome {
 
 /// In a child, runs the simulation and exits. In a parent, does nothing.
 pub(crate) fn run_if_child(main: impl FnOnce(u64) -> Result<()> + Send + 'static) {
-    let Some(seed) = env::var(SEED_VARIABLE).ok().and_then(|it| it.parse().ok()) else {
+    let Some(seed) = env::var(SEED_VARIABLE)
+        .ok()
+        .and_then(|text| text.parse().ok())
+    else {
         return;
     };
     std::panic::set_hook(Box::new(|panic| exit(failed(format!("panic: {panic}")))));

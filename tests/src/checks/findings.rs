@@ -26,7 +26,7 @@ impl Waxseal {
     pub fn finds_within(&self, code: &str, timeout: Duration) -> Result<Value> {
         eventually(format!("{code} is found"), timeout, || {
             let findings = self.findings()?;
-            let found = findings.iter().find(|it| it["code"] == code);
+            let found = findings.iter().find(|finding| finding["code"] == code);
             found.cloned().with_context(|| format!("{findings:?}"))
         })
     }
@@ -48,7 +48,10 @@ impl Waxseal {
         ];
         eventually(format!("{code} clears"), SOON, || {
             for finding in self.findings()? {
-                ensure!(codes.iter().all(|it| finding["code"] != *it), "{finding}");
+                ensure!(
+                    codes.iter().all(|code| finding["code"] != *code),
+                    "{finding}"
+                );
             }
             Ok(())
         })

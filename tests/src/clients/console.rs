@@ -113,7 +113,9 @@ impl Console {
 
 fn newest_link(log: &Path) -> Result<String> {
     let output = fs::read_to_string(log)?;
-    let mut lines = output.split_inclusive('\n').filter(|it| it.ends_with('\n'));
+    let mut lines = output
+        .split_inclusive('\n')
+        .filter(|line| line.ends_with('\n'));
     let link = lines.rfind(|line| line.starts_with("  http://"));
     Ok(link.context("there is no link yet")?.trim().to_owned())
 }

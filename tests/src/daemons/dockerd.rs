@@ -361,7 +361,10 @@ impl Dockerd {
             Ok(String::from_utf8(output.stdout)?)
         };
         let listed = link(&["show", "type", "vxlan"])?;
-        for name in listed.split_whitespace().filter(|it| it.starts_with("vx-")) {
+        for name in listed
+            .split_whitespace()
+            .filter(|name| name.starts_with("vx-"))
+        {
             link(&["delete", name])?;
         }
         Ok(())

@@ -165,7 +165,7 @@ async fn rotate(client: &Client, args: RotateArgs) -> Result<(), Failure> {
         external_ca_urls: Vec::from_iter(
             args.external_ca_url
                 .iter()
-                .map(|it| Concealed(it.clone().into())),
+                .map(|url| Concealed(url.clone().into())),
         ),
         ..RotateRequest::default()
     };
@@ -243,10 +243,10 @@ async fn await_renewals(client: &Client, timeout: Option<Duration>) -> Result<()
         // The managers may briefly reject each other while they switch.
         let status = client.root_status().await;
         let status = status.map_err(|error| Failure::from(error).transient())?;
-        let is_settled = |it: &NodeProgress| {
-            it.progress == RotationState::Done
-                || it.progress == RotationState::Quarantined
-                || it.contact != NodeContact::Here
+        let is_settled = |progress: &NodeProgress| {
+            progress.progress == RotationState::Done
+                || progress.progress == RotationState::Quarantined
+                || progress.contact != NodeContact::Here
         };
         if status.rotating || status.nodes.iter().all(is_settled) {
             if done.is_some() {
@@ -401,7 +401,7 @@ pub(crate) async fn watch(client: &Client, timeout: Option<Duration>) -> Result<
         let status = client.root_status().await?;
         if status.rotating {
             old_root = Some(status.root_digest.clone())
-                .filter(|it| status.target_digest.iter().any(|target| target != it));
+                .filter(|digest| status.target_digest.iter().any(|target| target != digest));
             wait.line(progress_line(&status))?;
         } else if old_root.as_ref() == Some(&status.root_digest) {
             return Err(

@@ -224,12 +224,12 @@ async fn preview_revocation(client: &Client, args: &RevokeArgs) -> Result<(), Fa
     let describe =
         |it: &Certificate| format!("revoke certificate {} of node {}", it.serial, it.node_id);
     let mut actions: Vec<String> = chosen.iter().map(describe).collect();
-    let in_use = chosen.iter().filter(|it| it.standing.is_live());
+    let in_use = chosen.iter().filter(|cert| cert.standing.is_live());
     let mut cut_off = BTreeSet::new();
-    for node in in_use.map(|it| &it.node_id).collect::<BTreeSet<_>>() {
+    for node in in_use.map(|cert| &cert.node_id).collect::<BTreeSet<_>>() {
         let valid = valid_for(node).await?;
-        let is_chosen = |it: &Certificate| chosen.iter().any(|other| other.serial == it.serial);
-        let Some(newest) = valid.first().filter(|it| is_chosen(it)) else {
+        let is_chosen = |cert: &Certificate| chosen.iter().any(|other| other.serial == cert.serial);
+        let Some(newest) = valid.first().filter(|cert| is_chosen(cert)) else {
             continue;
         };
         cut_off.insert(node);
@@ -239,8 +239,8 @@ async fn preview_revocation(client: &Client, args: &RevokeArgs) -> Result<(), Fa
             return Err(failure.hint("to disconnect the manager anyway, add --force"));
         }
         if newest.role == NodeRole::Manager
-            && dry_run::loses_quorum(client, dry_run::Loss::CutOff, |it| {
-                cut_off.contains(&it.node_id)
+            && dry_run::loses_quorum(client, dry_run::Loss::CutOff, |manager| {
+                cut_off.contains(&manager.node_id)
             })
             .await?
         {

@@ -59,7 +59,9 @@ pub(crate) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
 
 fn count(diagnosis: &Diagnosis, severity: Severity) -> usize {
     let findings = diagnosis.findings.iter();
-    findings.filter(|it| it.severity == severity).count()
+    findings
+        .filter(|finding| finding.severity == severity)
+        .count()
 }
 
 fn print(diagnosis: &Diagnosis, args: &Args) -> Result<(), Failure> {

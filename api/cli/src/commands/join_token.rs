@@ -123,7 +123,7 @@ async fn create(client: &Client, args: CreateArgs) -> Result<(), Failure> {
 async fn list(client: &Client, args: ListArgs) -> Result<(), Failure> {
     let mut raw = client.join_tokens().raw().await?;
     if let Some(tokens) = raw.as_array_mut() {
-        tokens.sort_by_cached_key(|it| it["created_at"].as_str().map(str::to_owned));
+        tokens.sort_by_cached_key(|token| token["created_at"].as_str().map(str::to_owned));
     }
     let tokens = args.shown.print_or_decode(raw, |tokens: &Vec<JoinToken>| {
         tokens.iter().map(|token| token.id.clone()).collect()
@@ -168,7 +168,7 @@ async fn revoke(client: &Client, args: RevokeArgs) -> Result<(), Failure> {
         let tokens = client.join_tokens().await?;
         let matching = tokens
             .iter()
-            .filter(|it| !id.is_empty() && it.id.starts_with(id));
+            .filter(|token| !id.is_empty() && token.id.starts_with(id));
         match matching.count() {
             1 => Ok(()),
             0 => Err(Failure::refused(format!("join token {id} not found"))),

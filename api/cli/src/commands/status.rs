@@ -32,7 +32,7 @@ pub(crate) struct Args {
 /// Prints the warning about credentials after a recovery, if there is one.
 pub(crate) async fn warn_about_recovery(client: &Client) {
     let status = client.get::<NodeStatus>("/waxseal/v1/status").await;
-    for concern in status.map(|it| it.concerns).unwrap_or_default() {
+    for concern in status.map(|status| status.concerns).unwrap_or_default() {
         if concern.code == WarningCode::CredentialsMayBeStale {
             output::note(format!("warning: {}", shown(&concern.message)));
         }
@@ -178,7 +178,7 @@ fn suggested_steps(status: &NodeStatus) -> Vec<String> {
     let mut steps: Vec<_> = status
         .next
         .iter()
-        .filter(|it| !is_listed(it))
+        .filter(|step| !is_listed(step))
         .cloned()
         .collect();
     if !status.findings.is_empty() || (steps.is_empty() && !status.warnings.is_empty()) {

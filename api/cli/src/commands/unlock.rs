@@ -156,8 +156,8 @@ async fn check_restart(client: &Client) -> Result<&'static str, Failure> {
     let mut own = diagnosis
         .findings
         .into_iter()
-        .filter(|it| it.subject.id == node_id);
-    if let Some(finding) = own.find(|it| it.code == WarningCode::ManagerWouldStayLocked) {
+        .filter(|finding| finding.subject.id == node_id);
+    if let Some(finding) = own.find(|finding| finding.code == WarningCode::ManagerWouldStayLocked) {
         let refused = Failure::refused(output::shown(&finding.explanation));
         return Err(refused.hint(output::shown(&finding.fix)));
     }

@@ -223,7 +223,7 @@ async fn log(client: &Client, args: &LogArgs) -> Result<(), Failure> {
     }
     let entries: Vec<Unlocked> = decode_response(raw)?;
     if args.quiet {
-        return (entries.iter().rev()).try_for_each(|it| output::line(shown(&it.at)));
+        return (entries.iter().rev()).try_for_each(|unlocked| output::line(shown(&unlocked.at)));
     }
     let mut table = Table::new(&["UNLOCKED", "METHOD", "BY"]);
     for entry in entries.iter().rev() {

@@ -75,7 +75,7 @@ pub(super) fn sockets(
             failure
         })?;
         let path = resolved(&socket.path);
-        if sockets.iter().any(|it| resolved(&it.path) == path) {
+        if sockets.iter().any(|socket| resolved(&socket.path) == path) {
             return Err(Failure::usage(format!(
                 "restricted socket {:?} is specified more than once",
                 setting.path
@@ -176,7 +176,7 @@ pub(super) fn user_api(
             && (other.host == address.host || is_wildcard(other) || is_wildcard(&address))
     };
     let others = daemon.tcp.iter().flat_map(|(addresses, _)| addresses);
-    if let Some(other) = others.filter_map(|it| tcp_address(it)).find(overlaps) {
+    if let Some(other) = others.filter_map(|addr| tcp_address(addr)).find(overlaps) {
         return Err(Failure::usage(format!(
             "--user-api {given} conflicts with -H tcp://{other}"
         ))

@@ -117,7 +117,7 @@ async fn terminate(left: impl Fn() -> Vec<Pid>, signal: Signal, timeout: Duratio
         let left = left();
         for pid in left
             .iter()
-            .filter(|it| signaled.insert(it.as_raw_nonzero()))
+            .filter(|pid| signaled.insert(pid.as_raw_nonzero()))
         {
             let _ = kill_process(*pid, signal);
         }

@@ -114,7 +114,7 @@ fn serve(mut stream: &UnixStream, command: &str, trigger: &str, log: &Mutex<Log>
         return;
     };
     let mut log = log.lock();
-    let is_triggered = log.requests.iter().any(|it| it.contains(trigger));
+    let is_triggered = log.requests.iter().any(|request| request.contains(trigger));
     // After a failed request, a takeover asks whether the daemon is locked.
     let can_fail = is_triggered && request.starts_with("GET") && !request.ends_with("/status");
     let is_direct = request.contains(trigger)
@@ -122,7 +122,10 @@ fn serve(mut stream: &UnixStream, command: &str, trigger: &str, log: &Mutex<Log>
     let fault = (can_fail || is_direct)
         .then(|| log.faults.pop_front())
         .flatten();
-    let has_changed = log.requests.iter().any(|it| !it.starts_with("GET"));
+    let has_changed = log
+        .requests
+        .iter()
+        .any(|request| !request.starts_with("GET"));
     let (status, header, body) = match fault {
         Some(Fault::Disconnect) => return,
         Some(Fault::NoLeader) => (
@@ -147,7 +150,7 @@ fn read_request(stream: &UnixStream) -> Option<String> {
     }
     let length = head
         .lines()
-        .find_map(|it| it.strip_prefix("content-length: ")?.parse().ok());
+        .find_map(|line| line.strip_prefix("content-length: ")?.parse().ok());
     let mut body = vec![0; length.unwrap_or(0)];
     reader.read_exact(&mut body).ok()?;
     while head.contains("chunked") && !body.ends_with(b"\r\n0\r\n\r\n") {

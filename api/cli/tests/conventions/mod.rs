@@ -65,29 +65,30 @@ fn every_command_is_classified_and_has_the_flags_of_its_kind() {
         let flag = |long: &str| {
             leaves[*name]
                 .get_arguments()
-                .find(|it| it.get_long() == Some(long))
+                .find(|arg| arg.get_long() == Some(long))
         };
         let is = |test: fn(&Kind) -> bool| kinds.iter().any(test);
-        let waits = is(|it| matches!(it, Kind::Waits(..) | Kind::WaitsOnHost));
+        let waits = is(|name| matches!(name, Kind::Waits(..) | Kind::WaitsOnHost));
         for long in ["wait", "detach", "timeout"] {
             assert_eq!(flag(long).is_some(), waits, "{name} --{long}");
         }
-        let lists = is(|it| matches!(it, Kind::Lists(_) | Kind::Chronological));
+        let lists = is(|kind| matches!(kind, Kind::Lists(_) | Kind::Chronological));
         assert!(lists || !name.ends_with(" ps"), "{name} is a list");
         assert!(lists || !name.ends_with(" ls"), "{name} is a list");
         assert!(
-            !lists || flag("quiet").is_some_and(|it| it.get_short() == Some('q')),
+            !lists || flag("quiet").is_some_and(|arg| arg.get_short() == Some('q')),
             "{name} -q"
         );
         let has_result = lists || kinds.contains(&Kind::Reports);
         assert_ne!(has_result, kinds.contains(&Kind::NoResult), "{name}");
-        let formats = flag("format").map(|it| it.get_possible_values());
-        let has_json = formats.is_some_and(|all| all.iter().any(|it| it.get_name() == "json"));
+        let formats = flag("format").map(|arg| arg.get_possible_values());
+        let has_json =
+            formats.is_some_and(|all| all.iter().any(|format| format.get_name() == "json"));
         assert_eq!(has_json, has_result, "{name} --format json");
-        let destroys = is(|it| matches!(it, Kind::Destroys(_)));
+        let destroys = is(|kind| matches!(kind, Kind::Destroys(_)));
         let verbs = [" rm", " revoke", " prune", " rotate", " release", " leave"];
         assert!(
-            destroys || !verbs.iter().any(|it| name.contains(it)),
+            destroys || !verbs.iter().any(|verb| name.contains(verb)),
             "{name} destroys"
         );
         let previews = destroys || kinds.contains(&Kind::Previews);
@@ -99,7 +100,10 @@ fn every_command_is_classified_and_has_the_flags_of_its_kind() {
 fn every_duration_has_the_same_placeholder_and_grammar() {
     for (name, command) in leaves() {
         for arg in command.get_arguments() {
-            let (id, placeholder) = (arg.get_id(), arg.get_value_names().map(|it| it[0].as_str()));
+            let (id, placeholder) = (
+                arg.get_id(),
+                arg.get_value_names().map(|names| names[0].as_str()),
+            );
             let accepts = |value: &'static str| {
                 let only = clap::Arg::new("value").value_parser(arg.get_value_parser().clone());
                 Command::new("x")
@@ -214,7 +218,8 @@ fn ctrl_c_ends_a_wait_and_says_that_the_change_continues() {
 
 #[test]
 fn a_command_that_waits_prints_only_json_when_asked_to() {
-    let has_json = |name| kinds().any(|it| it == (name, Kind::Reports)) && name != "takeover back";
+    let has_json =
+        |name| kinds().any(|kind| kind == (name, Kind::Reports)) && name != "takeover back";
     for (name, args, _) in waiting().filter(|(name, ..)| has_json(name)) {
         let output = daemon(&format!("{name} --wait --format json {args}")).ok();
         assert!(
@@ -272,7 +277,7 @@ fn a_new_unlock_key_is_printed_whatever_fails_afterward() {
 
 #[test]
 fn a_new_unlock_key_is_delivered_only_if_it_was_printed() {
-    let is_delivered = |it: &Daemon| it.log.lock().requests.concat().contains("/delivered");
+    let is_delivered = |daemon: &Daemon| daemon.log.lock().requests.concat().contains("/delivered");
     for line in [
         "swarm init --autolock",
         "swarm update --autolock=true",
@@ -344,10 +349,11 @@ fn a_dry_run_only_reads_and_says_what_would_happen() {
         assert!(output.out.contains("would "), "{name}: {}", output.out);
         let requests = &daemon.log.lock().requests;
         // A plan only reads, but it needs a body for the new CA's certificates.
-        let is_read = |it: &String| it.starts_with("GET ") || it == "POST /waxseal/v1/ca/plan";
+        let is_read =
+            |request: &String| request.starts_with("GET ") || request == "POST /waxseal/v1/ca/plan";
         assert!(requests.iter().all(is_read), "{name}: {requests:?}");
         let backups = std::fs::read_dir(daemon.dir.path().join("backups")).unwrap();
-        let backups: Vec<_> = backups.map(|it| it.unwrap().path()).collect();
+        let backups: Vec<_> = backups.map(|entry| entry.unwrap().path()).collect();
         assert_eq!(backups, [daemon.dir.path().join(OLD_BACKUP)], "{name}");
     }
 }
@@ -373,7 +379,7 @@ fn a_command_that_destroys_something_says_what_it_did() {
         let mut lines = output.out.lines().chain(output.err.lines());
         // The mock's node is already a worker, so this update changes nothing.
         assert!(
-            lines.any(|it| it.contains(' ')) || name == "node update",
+            lines.any(|line| line.contains(' ')) || name == "node update",
             "{name} {args}"
         );
     }

@@ -58,7 +58,7 @@ pub(crate) fn page(document: &Value) -> String {
 fn adds_to(title: &str, description: &str) -> bool {
     let (title, description) = (title.to_lowercase(), description.to_lowercase());
     let words = description.split([' ', ',', '.']);
-    words.filter(|it| !title.contains(it)).count() >= 4
+    words.filter(|name| !title.contains(name)).count() >= 4
 }
 
 /// Formats the commands, flags, and settings in a fix, which is plain text for a terminal.
@@ -96,7 +96,7 @@ fn code_length(root: &clap::Command, words: &[&str]) -> usize {
         !pair[0].ends_with([',', ';', ')'])
             && (subcommand.is_some()
                 || word.starts_with("--")
-                || word.chars().all(|it| it.is_ascii_uppercase())
+                || word.chars().all(|c| c.is_ascii_uppercase())
                 || ARGUMENTS.contains(&format!("{} {word}", bare(pair[0])).as_str()))
     };
     1 + words.windows(2).take_while(continues).count()

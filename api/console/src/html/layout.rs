@@ -96,7 +96,9 @@ pub(crate) struct Page {
 /// Returns a complete document. `path` is the page's path, such as `nodes` or `node`.
 pub(crate) fn document(cx: &Context, path: &str, page: &Page) -> String {
     let title = clip(&page.title, 100);
-    let parent = SECTIONS.iter().find(|it| it.children.contains(&path));
+    let parent = SECTIONS
+        .iter()
+        .find(|section| section.children.contains(&path));
     let has_events = cx.client.role != Role::Auditor;
     let markup = html! {
         (DOCTYPE)

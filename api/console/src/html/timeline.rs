@@ -59,8 +59,8 @@ impl Axis {
         let shortest = (self.end - self.start) / MAX_TICKS;
         let hours = [HOUR / 4, HOUR / 2]
             .into_iter()
-            .chain(HOUR_STEPS.map(|it| it * HOUR));
-        let mut steps = hours.chain(DAY_STEPS.map(|it| it * DAY));
+            .chain(HOUR_STEPS.map(|hours| hours * HOUR));
+        let mut steps = hours.chain(DAY_STEPS.map(|days| days * DAY));
         let step = steps.find(|step| *step >= shortest).unwrap_or(shortest);
         let format = match step {
             ..DAY => format_description!("[hour]:[minute]"),
@@ -108,7 +108,7 @@ pub(crate) fn timeline(rows: &[Row], now: OffsetDateTime, renews: bool) -> Marku
                 }
             }
             line.now x1=(axis.x(now)) x2=(axis.x(now)) y2="100%" {}
-            @for time in row.issued.iter().filter(|it| it.unix_timestamp() > axis.start) {
+            @for time in row.issued.iter().filter(|at| at.unix_timestamp() > axis.start) {
                 circle cx=(axis.x(*time)) cy="50%" r="4.5" {
                     title { "Issued " (exact(*time)) " UTC" }
                 }

@@ -18,7 +18,9 @@ const MAX_ALIKE: usize = 5;
 
 /// Returns a banner if there are critical findings. `path` is the current page.
 pub(crate) fn alarm(cx: &Context, path: &str) -> Markup {
-    let mut critical = cx.problems().filter(|it| it.severity == Severity::Critical);
+    let mut critical = cx
+        .problems()
+        .filter(|finding| finding.severity == Severity::Critical);
     let Some(first) = critical.next() else {
         return html! {};
     };
@@ -120,7 +122,9 @@ mod tests {
         let page = notices(&Context::new(&options, ""), [&finding], true).0;
         let page = page.replace("<span>", "").replace("</span>", "");
         let commands = page.split("<code>waxseal -c prod ").skip(1);
-        let commands: Vec<_> = commands.filter_map(|it| it.split('<').next()).collect();
+        let commands: Vec<_> = commands
+            .filter_map(|command| command.split('<').next())
+            .collect();
         assert_eq!(commands, ["config ps 'a;b'"]);
         assert_eq!(page.matches("data-copy").count(), 1);
     }
@@ -142,7 +146,8 @@ mod tests {
         ];
         let page = notices(&cx, &cx.diagnosis.findings, true).0;
         assert_eq!(page.matches("notice-title").count(), 4);
-        let [overview, nodes, _, secrets, services, _] = SECTIONS.map(|it| tally(&cx, &it).0);
+        let [overview, nodes, _, secrets, services, _] =
+            SECTIONS.map(|section| tally(&cx, &section).0);
         for (shown, tone, label) in [
             (overview, "bad", "3 problems"),
             (nodes, "warn", "1 problem"),

@@ -91,7 +91,7 @@ pub(super) async fn page(cx: &Context<'_>) -> Result<Page, Error> {
 
 fn field<'a>(cx: &'a Context) -> &'a str {
     Some(cx.param("field"))
-        .filter(|it| FIELDS.contains(it))
+        .filter(|name| FIELDS.contains(name))
         .unwrap_or(FIELDS[0])
 }
 

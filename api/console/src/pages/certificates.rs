@@ -39,9 +39,10 @@ pub(super) async fn page(cx: &Context<'_>) -> Result<Page, Error> {
     )?;
     let needs_attention = |node: &NodeCertificate| {
         use WarningCode::{NodeCertificateExpiring, NodeRevoked, RenewalFailed};
-        let mut codes = cx.findings(&node.node_id).map(|it| it.code);
+        let mut codes = cx.findings(&node.node_id).map(|finding| finding.code);
         !problem(node).is_empty()
-            || codes.any(|it| matches!(it, NodeCertificateExpiring | NodeRevoked | RenewalFailed))
+            || codes
+                .any(|code| matches!(code, NodeCertificateExpiring | NodeRevoked | RenewalFailed))
     };
     let troubled = nodes.iter().filter(|node| needs_attention(node)).count();
     let tabs = [
@@ -90,8 +91,8 @@ pub(super) fn problem(certificate: &NodeCertificate) -> &str {
 
 /// Returns the user's valid certificate that expires last.
 pub(super) fn newest_certificate(user: &User) -> Option<&UserCertificate> {
-    let valid = user.certificates.iter().filter(|it| it.is_valid());
-    valid.max_by_key(|it| dates::parse(&it.expires_at))
+    let valid = user.certificates.iter().filter(|cert| cert.is_valid());
+    valid.max_by_key(|cert| dates::parse(&cert.expires_at))
 }
 
 fn time(time: Option<&DateTime>) -> Option<time::OffsetDateTime> {
@@ -113,7 +114,7 @@ pub(super) async fn node_timeline(
             records
                 .certificates
                 .iter()
-                .filter(|it| it.node_id == node.node_id)
+                .filter(|cert| cert.node_id == node.node_id)
         };
         let current = own().find(|record| record.serial == node.serial);
         let is_revoked = current.is_some_and(|record| record.revoked.is_some());
@@ -131,7 +132,7 @@ pub(super) async fn node_timeline(
             lifetime: start
                 .zip(dates::parse(&node.not_after))
                 .filter(|_| !is_revoked),
-            issued: (issued.filter_map(|it| time(it.requested_at.as_ref())))
+            issued: (issued.filter_map(|cert| time(cert.requested_at.as_ref())))
                 .take(MAX_RENEWALS)
                 .collect(),
         }
@@ -164,7 +165,7 @@ fn user_timeline(cx: &Context, users: &[User]) -> Markup {
             summary: expires(cx, &newest.expires_at),
             lifetime: dates::parse(&newest.issued_at).zip(dates::parse(&newest.expires_at)),
             issued: issued
-                .filter_map(|it| dates::parse(&it.issued_at))
+                .filter_map(|cert| dates::parse(&cert.issued_at))
                 .collect(),
         }
     });
@@ -181,7 +182,7 @@ fn rotation(cx: &Context, root: &RootStatus) -> Markup {
     let mut waiting: Vec<_> = root
         .nodes
         .iter()
-        .filter(|it| it.progress != RotationState::Done)
+        .filter(|progress| progress.progress != RotationState::Done)
         .collect();
     waiting.sort_by_key(|node| (tone(node), &node.hostname));
     let is_held_up = waiting.iter().any(|node| tone(node) != Tone::Busy);
@@ -348,10 +349,10 @@ fn join_tokens(cx: &Context, mut tokens: Vec<JoinToken>) -> Markup {
             },
         );
     }
-    tokens.sort_by_cached_key(|it| {
+    tokens.sort_by_cached_key(|token| {
         (
-            it.standing != TokenStatus::Open,
-            std::cmp::Reverse(dates::parse(&it.created_at)),
+            token.standing != TokenStatus::Open,
+            std::cmp::Reverse(dates::parse(&token.created_at)),
         )
     });
     let (shown, pager) = paged_by(cx, "tokens", ROWS, &tokens);

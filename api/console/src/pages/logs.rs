@@ -49,7 +49,7 @@ pub(super) async fn page(cx: &Context<'_>) -> Result<Page, Error> {
         let task = tasks.iter().find(|task| task.id == line.task_id);
         let task = task.map_or_else(
             || clip(&line.task_id, 12),
-            |it| services::task_name(name, it),
+            |task| services::task_name(name, task),
         );
         html! {
             li {
@@ -145,7 +145,7 @@ fn parse_line(line: &str) -> Option<Line> {
     let (attributes, message) = rest.split_once(' ')?;
     let task_id = attributes
         .split(',')
-        .find_map(|it| it.strip_prefix(TASK_ATTRIBUTE))?;
+        .find_map(|attribute| attribute.strip_prefix(TASK_ATTRIBUTE))?;
     Some(Line {
         time: dates::parse(time)?,
         task_id: task_id.to_owned(),
@@ -161,10 +161,10 @@ fn without_escapes(message: &str) -> String {
         let mut letters = part.chars();
         // Each search consumes the sequence up to and including its last character.
         let _ = match letters.next() {
-            Some('[') => letters.find(|it| !matches!(it, ' '..='?')),
+            Some('[') => letters.find(|c| !matches!(c, ' '..='?')),
             // A string, such as a window title, ends at a bell or at the next escape.
-            Some(']' | 'P' | 'X' | '^' | '_') => letters.find(|it| *it == '\x07'),
-            Some(' '..='/') => letters.find(|it| !matches!(it, ' '..='/')),
+            Some(']' | 'P' | 'X' | '^' | '_') => letters.find(|c| *c == '\x07'),
+            Some(' '..='/') => letters.find(|c| !matches!(c, ' '..='/')),
             _ => None,
         };
         plain.push_str(letters.as_str());

@@ -63,14 +63,14 @@ pub(super) async fn list(cx: &Context<'_>) -> Result<Page, Error> {
             role(node),
             status(cx, node),
             text(&number(
-                tasks.iter().filter(|it| it.node_id == node.id).count(),
+                tasks.iter().filter(|task| task.node_id == node.id).count(),
             )),
             clock(cx, node),
             waxseal,
             engine,
             certificates
                 .get(&node.id)
-                .map_or_else(restricted, |it| certificate(cx, it)),
+                .map_or_else(restricted, |cert| certificate(cx, cert)),
         ]
     });
     let headings = [
@@ -110,7 +110,7 @@ pub(super) async fn detail(cx: &Context<'_>) -> Result<Page, Error> {
         cx.api.services(),
         cx.read_as_admin(cx.api.node_certificates())
     )?;
-    let newest = certificates.iter().find(|it| it.node_id == node.id);
+    let newest = certificates.iter().find(|cert| cert.node_id == node.id);
     let timeline =
         certificates::node_timeline(cx, newest.map_or(&[], std::slice::from_ref)).await?;
     let [waxseal, engine] = versions(&node);
@@ -168,7 +168,7 @@ fn problems(cx: &Context, node: &Node, certificate: Option<&NodeCertificate>) ->
 
 fn versions(node: &Node) -> [Markup; 2] {
     let (waxseal, engine) = node.versions();
-    [waxseal, engine].map(|it| it.map_or_else(|| note("None"), text))
+    [waxseal, engine].map(|value| value.map_or_else(|| note("None"), text))
 }
 
 pub(super) fn role(node: &Node) -> Markup {

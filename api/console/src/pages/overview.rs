@@ -73,14 +73,14 @@ impl Cluster {
         self.status
             .group
             .as_ref()
-            .filter(|it| it.autolock.is_some())
+            .filter(|status| status.autolock.is_some())
     }
 }
 
 pub(super) async fn page(cx: &Context<'_>) -> Result<Page, Error> {
     let cluster = Cluster::read(cx).await?;
     let findings = &cx.diagnosis.findings;
-    let is_busy = findings.iter().any(|it| it.in_progress);
+    let is_busy = findings.iter().any(|finding| finding.in_progress);
     let body = html! {
         div.tiles { (verdict(cx)) (quorum(cx, &cluster)) (workload(&cluster)) (protection(cx, &cluster)) }
         div.columns {
@@ -160,9 +160,9 @@ fn quorum(cx: &Context, cluster: &Cluster) -> Markup {
     let voters = cluster.group().map_or(voters, |group| group.quorum.voters);
     let statuses = cluster
         .managers()
-        .filter_map(|it| it.manager_status.as_ref());
+        .filter_map(|node| node.manager_status.as_ref());
     let up = statuses
-        .filter(|it| it.leader || it.reachability == Reachability::Reachable)
+        .filter(|status| status.leader || status.reachability == Reachability::Reachable)
         .count();
     let (tone, detail) = match up.saturating_sub(voters / 2 + 1) {
         _ if let Some(tone) = tone_of(cx, WarningCode::QuorumAtRisk) => {
@@ -217,7 +217,7 @@ fn protection(cx: &Context, cluster: &Cluster) -> Markup {
 
 fn tone_of(cx: &Context, code: WarningCode) -> Option<Tone> {
     let mut findings = cx.diagnosis.findings.iter();
-    findings.find(|it| it.code == code).map(tone)
+    findings.find(|finding| finding.code == code).map(tone)
 }
 
 fn managers(cx: &Context, cluster: &Cluster) -> Markup {
@@ -240,8 +240,10 @@ fn managers(cx: &Context, cluster: &Cluster) -> Markup {
 fn reboot(cx: &Context, cluster: &Cluster) -> Markup {
     let methods = &cluster.status.unlock_methods;
     let findings = cx.diagnosis.findings.iter();
-    let locked = findings.filter(|it| it.code == WarningCode::ManagerWouldStayLocked);
-    let locked: Vec<_> = locked.map(|it| it.subject.name.as_str()).collect();
+    let locked = findings.filter(|finding| finding.code == WarningCode::ManagerWouldStayLocked);
+    let locked: Vec<_> = locked
+        .map(|finding| finding.subject.name.as_str())
+        .collect();
     let autolock = cluster.group().and_then(|group| group.autolock);
     let (tone, title, detail) =
         match autolock.filter(|_| cx.diagnosis.coverage == Coverage::Cluster) {

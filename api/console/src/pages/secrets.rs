@@ -54,7 +54,9 @@ pub(super) async fn list(cx: &Context<'_>) -> Result<Page, Error> {
     // A failing source is one finding, however many secrets it has.
     let needs_attention = |secret: &Secret| {
         cx.findings(&secret.id).next().is_some()
-            || sources.get(&secret.id).is_some_and(|it| it.status.failing)
+            || sources
+                .get(&secret.id)
+                .is_some_and(|origin| origin.status.failing)
     };
     let total = secrets.len();
     let troubled = secrets
@@ -68,7 +70,7 @@ pub(super) async fn list(cx: &Context<'_>) -> Result<Page, Error> {
     tabs.extend(cx.is_admin().then_some(("unused", "Unused", unused.len())));
     tabs.push(("retained", "Retained", origins.retained.len()));
     secrets.retain(|secret| {
-        let driver = sources.get(&secret.id).map_or("", |it| &it.driver);
+        let driver = sources.get(&secret.id).map_or("", |origin| &origin.driver);
         cx.matches(
             &[&secret.spec.name, &secret.id, driver],
             &secret.spec.labels,
@@ -88,7 +90,7 @@ pub(super) async fn list(cx: &Context<'_>) -> Result<Page, Error> {
                     .spec
                     .labels
                     .get("waxseal.version")
-                    .map_or("1", |it| it),
+                    .map_or("1", |version| version),
             ),
             source(cx, secret, sources.get(&secret.id).copied()),
             match rollouts.get(&secret.id) {
@@ -120,7 +122,7 @@ pub(super) async fn list(cx: &Context<'_>) -> Result<Page, Error> {
         title: "Secrets".to_owned(),
         summary: html! { (counted(total, "secret")) ". Their values are never shown." },
         body,
-        refresh: Refresh::often_if(rollouts.values().any(|it| tone(it) == Tone::Busy)),
+        refresh: Refresh::often_if(rollouts.values().any(|rollout| tone(rollout) == Tone::Busy)),
     })
 }
 
@@ -175,7 +177,7 @@ fn retained(cx: &Context, values: &[RetainedValue]) -> Markup {
     }
     let values = values
         .iter()
-        .filter(|it| cx.matches(&[&it.name], &Labels::default()));
+        .filter(|value| cx.matches(&[&value.name], &Labels::default()));
     let values: Vec<_> = values.collect();
     if values.is_empty() {
         return no_match(cx, "secrets");
@@ -202,12 +204,13 @@ pub(super) async fn detail(cx: &Context<'_>) -> Result<Page, Error> {
         cx.read_for(STACK_READERS, cx.api.secret_origins()),
         cx.read_as_admin(cx.api.unused_secrets().query(ANY_AGE)),
     )?;
-    let origin = origins.secrets.iter().find(|it| it.id == secret.id);
-    let unused = unused.iter().find(|it| it.id == secret.id);
+    let origin = origins.secrets.iter().find(|origin| origin.id == secret.id);
+    let unused = unused.iter().find(|unused| unused.id == secret.id);
     let current = versions.version;
     versions.tasks.sort_by_key(|task| task.version == current);
-    let reference = origin.map(|it| format!("{} {}", it.reference, it.field));
-    let last_error = origin.and_then(|it| Some((it.status.last_error_at.as_ref()?, it)));
+    let reference = origin.map(|origin| format!("{} {}", origin.reference, origin.field));
+    let last_error =
+        origin.and_then(|origin| Some((origin.status.last_error_at.as_ref()?, origin)));
     let details = facts(&[
         ("Current version", html! { (current) }),
         ("Source", source(cx, &secret, origin)),
@@ -249,8 +252,8 @@ fn problems(
     let current = versions
         .versions
         .iter()
-        .find(|it| it.version == versions.version);
-    let rejection = current.map_or("", |it| &it.problem);
+        .find(|version| version.version == versions.version);
+    let rejection = current.map_or("", |version| &version.problem);
     html! {
         @if !rejection.is_empty() {
             (Tone::Bad.notice("The current version was rejected", html! {
@@ -259,13 +262,13 @@ fn problems(
                 (command(cx, &["secret", "rollback", name]))
             }))
         }
-        @if origin.is_some_and(|it| it.status.failing) {
+        @if origin.is_some_and(|origin| origin.status.failing) {
             (Tone::Bad.notice("The last refresh failed", html! {
                 p { "Tasks keep the last good value. After you fix the source, run:" }
                 (command(cx, &["secret", "refresh", name]))
             }))
         }
-        @if origin.is_some_and(|it| it.status.overridden) {
+        @if origin.is_some_and(|origin| origin.status.overridden) {
             (Tone::Warn.notice("The store's value is overridden", html! {
                 p {
                     "A rollback or manual update stays until the store's value changes. To use "

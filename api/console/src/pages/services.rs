@@ -48,7 +48,7 @@ fn has_identity(service: &Service) -> bool {
         .spec
         .labels
         .get(IDENTITY_LABEL)
-        .is_some_and(|it| it == "true")
+        .is_some_and(|value| value == "true")
 }
 
 pub(super) async fn list(cx: &Context<'_>) -> Result<Page, Error> {
@@ -69,8 +69,8 @@ pub(super) async fn list(cx: &Context<'_>) -> Result<Page, Error> {
         (stack.is_empty(), stack.to_owned(), it.spec.name.clone())
     });
     let (shown, pager) = paged(cx, &services);
-    let short = shown.iter().filter(|it| it.needs_attention);
-    let short: Vec<&str> = short.map(|it| &*it.id).collect();
+    let short = shown.iter().filter(|service| service.needs_attention);
+    let short: Vec<&str> = short.map(|service| &*service.id).collect();
     let tasks = cx.tasks("service", &short).await?;
     let row = |service: &Service| {
         [
@@ -246,7 +246,7 @@ fn status(service: &Service) -> Markup {
 fn last_error<'a>(service: &Service, tasks: &'a [Task]) -> &'a str {
     let failed = tasks
         .iter()
-        .filter(|it| it.service_id == service.id && !it.status.err.is_empty());
+        .filter(|task| task.service_id == service.id && !task.status.err.is_empty());
     let newest = failed.max_by_key(|task| dates::parse(&task.created_at));
     newest.map_or("", |task| &task.status.err)
 }

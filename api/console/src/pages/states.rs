@@ -149,7 +149,7 @@ pub(super) async fn unavailable(cx: &Context<'_>, group: &Managers) -> Result<Re
         _ if status
             .concerns
             .iter()
-            .any(|it| it.code == WarningCode::NodeRejected) =>
+            .any(|warning| warning.code == WarningCode::NodeRejected) =>
         {
             outage("bad", "The managers reject this node", steps)
         }
@@ -164,7 +164,7 @@ pub(super) async fn unavailable(cx: &Context<'_>, group: &Managers) -> Result<Re
         }
         _ if status.group.as_ref().is_some_and(|it| it.leader.is_none()) => {
             let rows = group.managers.iter().map(|manager| {
-                let name = Some(&manager.hostname).filter(|it| !it.is_empty());
+                let name = Some(&manager.hostname).filter(|name| !name.is_empty());
                 let name = name.unwrap_or(&manager.node_id);
                 let tone = match manager.reachability {
                     Reachability::Reachable => Tone::Good,

@@ -43,10 +43,10 @@ pub(crate) async fn check_demotions(manager: &Manager, op: &Op) -> Result<(), Cl
     };
     let waiting = |state: &State| {
         let node = match only {
-            Some(id) => state.node(id).filter(|it| is_being_demoted(it)),
-            None => state.nodes().find(|it| is_being_demoted(it)),
+            Some(id) => state.node(id).filter(|node| is_being_demoted(node)),
+            None => state.nodes().find(|node| is_being_demoted(node)),
         };
-        node.map(|it| it.id.clone())
+        node.map(|node| node.id.clone())
     };
     let deadline = Instant::now() + TIMEOUT;
     while let Some(node_id) = manager.read(waiting) {
@@ -77,7 +77,7 @@ impl Daemon {
                 return Ok(());
             }
             let node = manager.read(|state| state.node(node_id).cloned());
-            let Some(node) = node.filter(|it| it.role() == NodeRole::Manager) else {
+            let Some(node) = node.filter(|node| node.role() == NodeRole::Manager) else {
                 return Ok(());
             };
             if Instant::now() >= deadline || self.stopped.is_cancelled() {

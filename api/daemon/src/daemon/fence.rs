@@ -94,7 +94,7 @@ impl Fencing {
             .storage
             .node_file()
             .ok()
-            .filter(|it| !it.other_managers().is_empty())
+            .filter(|file| !file.other_managers().is_empty())
         else {
             self.stopping.clear();
             return None;
@@ -128,8 +128,9 @@ impl Fencing {
         for task_ids in running.chunks(TASKS_PER_CALL) {
             let FenceResponse { stop, unknown } = self.ask(daemon, &node, task_ids).await?;
             // The engine may be in a different swarm, whose tasks are all unknown.
-            let is_ours =
-                |id: &String| (self.containers.get(id)).is_none_or(|it| it.node_id == node.node_id);
+            let is_ours = |id: &String| {
+                (self.containers.get(id)).is_none_or(|container| container.node_id == node.node_id)
+            };
             let removed = unknown.into_iter().filter(is_ours);
             let removed: Vec<_> = removed.map(|id| (id, DEFAULT_GRACE_SECS)).collect();
             for (id, grace_secs) in stop.into_iter().chain(removed) {

@@ -48,7 +48,7 @@ pub(crate) fn decode(text: &str, present: Option<&BundleDigest>) -> Option<Issue
     }
     rules.only = rules
         .only
-        .filter(|_| present.is_none_or(|it| below.as_bytes() == it.as_bytes()));
+        .filter(|_| present.is_none_or(|digest| below.as_bytes() == digest.as_bytes()));
     Some(rules)
 }
 

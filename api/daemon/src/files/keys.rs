@@ -487,9 +487,12 @@ impl Keys {
     /// never older than the floor.
     pub(crate) fn load_history(swarm: &Path, tls: &LiveTls) {
         let read = |name| read_text(&swarm.join("certificates").join(name)).transpose();
-        let checkpoint = read(CHECKPOINT).and_then(|it| issuer_rules::decode_checkpoint(&it.ok()?));
+        let checkpoint =
+            read(CHECKPOINT).and_then(|saved| issuer_rules::decode_checkpoint(&saved.ok()?));
         if let Some(text) = read(FLOOR) {
-            let floor = text.ok().and_then(|it| issuer_rules::decode_floor(&it));
+            let floor = text
+                .ok()
+                .and_then(|saved| issuer_rules::decode_floor(&saved));
             tls.set_floor(floor.unwrap_or_else(|| TrustFloor {
                 link: checkpoint.clone(),
                 compromised: Vec::new(),
@@ -640,7 +643,7 @@ fn read_trust(dir: &Path, now: OffsetDateTime) -> Result<TrustBundle, KeysError>
 /// Parses a trust bundle regardless of the current time.
 fn parse_root(pem: &[u8]) -> Option<TrustBundle> {
     let roots = CaValidity::all_from_pem(CaKind::Root, pem);
-    TrustBundle::from_pem(pem, roots.iter().map(|it| it.not_before).max()?).ok()
+    TrustBundle::from_pem(pem, roots.iter().map(|ca| ca.not_before).max()?).ok()
 }
 
 fn read_issuers(dir: &Path, trust: &TrustBundle) -> Result<IssuerRules, KeysError> {

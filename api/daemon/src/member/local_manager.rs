@@ -347,7 +347,7 @@ impl LocalCa for LocalManager {
         let known = self
             .manager()
             .into_iter()
-            .flat_map(|it| it.raft.known_managers());
+            .flat_map(|manager| manager.raft.known_managers());
         known
             .map(|(id, addr)| ManagerAddress::new(&id, &addr))
             .collect()

@@ -95,7 +95,7 @@ impl Member {
                 chain_text(error)
             ))
         };
-        if request.is_some_and(|it| !it.data_path_addr.is_empty()) {
+        if request.is_some_and(|request| !request.data_path_addr.is_empty()) {
             return Err(ClusterError::InvalidArgument(
                 "--data-path-addr cannot be changed with --force-new-cluster, because this node's \
                  containers keep running: omit the flag"

@@ -100,7 +100,7 @@ async fn findings(page: &mut Page, daemon: &Arc<Daemon>, cache: &FindingsCache) 
             ];
             let values: Vec<_> = values[..label_count]
                 .iter()
-                .map(|&it| it.to_owned())
+                .map(|&value| value.to_owned())
                 .collect();
             *counts.entry(values).or_default() += 1;
         }

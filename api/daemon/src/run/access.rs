@@ -92,7 +92,8 @@ struct ApiCertificate {
 impl ApiCredentialSource for ApiCertificate {
     fn current(&self) -> Option<Arc<ApiCredentials>> {
         let manager = self.daemon.manager().ok();
-        let authority = manager.and_then(|it| it.read(|state| state.access_authority().cloned()));
+        let authority =
+            manager.and_then(|manager| manager.read(|state| state.access_authority().cloned()));
         let mut signed = self.signed.lock();
         let Some(authority) = authority else {
             *signed = None;

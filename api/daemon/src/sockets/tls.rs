@@ -111,13 +111,15 @@ impl TlsFiles {
         let provider = Arc::new(waxseal_key_exchange::provider());
         let anchors = self.anchors(clock.now(), &provider)?;
         let (chain, key) = self.identity()?;
-        let own = chain.iter().filter_map(|it| ForeignCertificate::read(it));
+        let own = chain
+            .iter()
+            .filter_map(|cert| ForeignCertificate::read(cert));
         let last_ca = anchors
             .anchors
             .iter()
-            .map(|it| it.certificate.not_after)
+            .map(|anchor| anchor.certificate.not_after)
             .max();
-        let expiration = own.map(|it| it.not_after).chain(last_ca).min();
+        let expiration = own.map(|cert| cert.not_after).chain(last_ca).min();
         let versions = if allow_tls12 {
             &[&rustls::version::TLS13, &rustls::version::TLS12][..]
         } else {

@@ -77,7 +77,7 @@ async fn only_a_deploy_of_its_own_stack_changes_where_a_secret_comes_from() {
     let source = json!({"name": "corp", "exec": true});
     assert_eq!(admin.post("/waxseal/v1/sources", &source).await.status, 200);
     let spec = |stack: Option<&str>, driver: Value, data: &str| {
-        let labels = stack.map(|it| json!({"com.docker.stack.namespace": it}));
+        let labels = stack.map(|stack| json!({"com.docker.stack.namespace": stack}));
         json!({"Name": "blog_a", "Labels": labels, "Driver": driver, "Data": data})
     };
     let stored = |path: &str| json!({"Name": "corp", "Options": {"ref": path}});

@@ -190,7 +190,7 @@ impl NetworkJson {
                 config: ipam
                     .configs
                     .iter()
-                    .map(|it| ipam_config(it, version))
+                    .map(|ipam| ipam_config(ipam, version))
                     .collect(),
             },
             internal: spec.internal,

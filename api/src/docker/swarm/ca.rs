@@ -94,7 +94,7 @@ pub(crate) async fn plan_change(
             )
         })
         .await?;
-    if identities.is_some_and(|it| it.shares_a_key_with(wanted.cert_pem().as_bytes())) {
+    if identities.is_some_and(|ca| ca.shares_a_key_with(wanted.cert_pem().as_bytes())) {
         return Err(ApiError::invalid_argument(
             "this CA has the same key as a root for services, so tasks could pass as managers; \
              nodes need a separate root with its own key",

@@ -95,7 +95,7 @@ pub(crate) fn set_external_cas(
 ) -> Result<(), ApiError> {
     let is_current = import::same_certificates(cert.as_bytes(), SigningCa::current(cluster).root);
     let mut cas = external_cas_of(cluster);
-    cas.retain(|it| match it.ca_cert.trim_ascii() {
+    cas.retain(|ca| match ca.ca_cert.trim_ascii() {
         [] => !is_current,
         root => !import::same_certificates(root, cert.as_bytes()),
     });
@@ -176,7 +176,7 @@ impl Signers<'_> {
         }
         .urls(ca.root);
         let mut added = self.urls(ca.root);
-        added.retain(|it| !known.contains(it));
+        added.retain(|item| !known.contains(item));
         if !added.is_empty() && !ca.issuer_chain.is_empty() {
             return Err(ApiError::invalid_argument(
                 "an external CA can't sign while your intermediate does; to move to it, run \

@@ -87,7 +87,7 @@ async fn confirmed_cluster(
     api: &ApiState,
     actor: &Actor,
 ) -> Result<Option<Arc<ClusterObject>>, ApiError> {
-    if (actor.client.as_ref()).is_none_or(|it| it.credential.is_some()) {
+    if (actor.client.as_ref()).is_none_or(|client| client.credential.is_some()) {
         return api.cluster_object().await.map(Some);
     }
     let reading = api.store.read(|state| state.cluster().cloned());

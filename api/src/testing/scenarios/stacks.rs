@@ -41,7 +41,7 @@ fn confine(cluster: &FakeCluster, stack: &str, grants: &[(&str, &str)]) {
         confinement.add(StackGrant::parse(kind, value).unwrap());
     }
     cluster.edit(|snapshot| {
-        snapshot.confinements.retain(|it| it.stack != stack);
+        snapshot.confinements.retain(|other| other.stack != stack);
         snapshot.confinements.push(confinement);
     });
 }
@@ -131,9 +131,9 @@ async fn plant(cluster: &Arc<FakeCluster>) -> Vec<String> {
         let secrets = snapshot.secrets.iter_mut();
         let configs = snapshot.configs.iter_mut();
         let payloads = secrets
-            .map(|it| (&it.id, &mut it.policy, &mut it.history))
-            .chain(configs.map(|it| (&it.id, &mut it.policy, &mut it.history)));
-        for (_, policy, history) in payloads.filter(|it| shared.contains(it.0)) {
+            .map(|secret| (&secret.id, &mut secret.policy, &mut secret.history))
+            .chain(configs.map(|config| (&config.id, &mut config.policy, &mut config.history)));
+        for (_, policy, history) in payloads.filter(|payload| shared.contains(payload.0)) {
             *policy = Some(Box::new(UsePolicy {
                 stacks: vec!["shop".into(), MARKER.into()],
                 services: Vec::new(),
@@ -300,7 +300,7 @@ async fn a_deployer_needs_a_grant_for_a_local_registry() {
             (deployer.post("/services/create", &service("shop_y", image))).await,
             deployer.post(&update, &service("shop_x", image)).await,
         ]
-        .map(|it| it.status.as_u16())
+        .map(|reply| reply.status.as_u16())
     };
     // The service may stay in the registry that an administrator chose.
     assert_eq!(statuses("localhost:1/b").await, [403, 403, 200]);

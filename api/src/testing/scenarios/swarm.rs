@@ -470,7 +470,7 @@ async fn no_route_shows_an_external_cas_credentials_and_updates_keep_them() {
                 .unwrap()
                 .external_cas
                 .iter()
-                .map(|it| it.url.clone()),
+                .map(|ca| ca.url.clone()),
         )
     };
     assert_eq!(change_ca(&client, cas(URL)).await.0, 200);
@@ -482,7 +482,7 @@ async fn no_route_shows_an_external_cas_credentials_and_updates_keep_them() {
 
     cluster.set_group(crate::ManagerGroup::default());
     let routes = crate::http::server::routes().into_parts().1;
-    for route in routes.iter().filter(|it| it.method == "GET") {
+    for route in routes.iter().filter(|op| op.method == "GET") {
         let query = if route.path == "/events" {
             "?since=1&until=1795149341"
         } else {

@@ -248,7 +248,7 @@ async fn a_user_certificate_is_listed_as_valid_only_if_it_is_accepted() {
     });
     let statuses = async || {
         let listed = admin.get("/waxseal/v1/users").await.json();
-        [0, 1, 2].map(|it| listed[0]["certificates"][it]["status"].clone())
+        [0, 1, 2].map(|index| listed[0]["certificates"][index]["status"].clone())
     };
     assert_eq!(statuses().await, ["valid", "expired", "revoked"]);
     let server = Server::new(Arc::clone(&cluster).into());

@@ -89,7 +89,9 @@ async fn reports(api: &ApiState, service_id: &str) -> Result<Reports, ApiError> 
         return Ok(Reports::new());
     }
     let held = api.store.held_identities(service_id).await?.into_iter();
-    Ok(held.map(|it| (it.task_id.clone(), it)).collect())
+    Ok(held
+        .map(|identity| (identity.task_id.clone(), identity))
+        .collect())
 }
 
 async fn bundle(State(api): State<ApiState>) -> Result<Response, Problem> {
@@ -106,14 +108,14 @@ async fn bundle(State(api): State<ApiState>) -> Result<Response, Problem> {
         )
     })?;
     let bundle = authority.bundle().map_err(ApiError::from)?;
-    let issuer = Some(&authority.issuer).filter(|it| !it.is_empty());
+    let issuer = Some(&authority.issuer).filter(|issuer| !issuer.is_empty());
     Ok(respond::ok(&IdentityBundle {
         pem: bundle.roots_pem(),
         spiffe: bundle.spiffe_json(),
         jwks: bundle.oidc_jwks(),
         jwt_pem: bundle.jwt_keys_pem(),
         issuer: authority.issuer.clone(),
-        discovery: issuer.map_or_else(String::new, |it| bundle.discovery_document(it)),
+        discovery: issuer.map_or_else(String::new, |issuer| bundle.discovery_document(issuer)),
     })?)
 }
 
@@ -145,7 +147,7 @@ async fn rotate(
     let is_given = !body.cert.is_empty() || !body.key.is_empty();
     let (cert, key) = (body.cert.as_bytes(), body.key.0.as_bytes());
     let imported = is_given.then(|| ServiceCa::import(cert, key, api.node.now()));
-    let imported = imported.transpose().map_err(|it| invalid(&it))?;
+    let imported = imported.transpose().map_err(|error| invalid(&error))?;
     let rotate = |state: &ClusterState, authority: &mut IdentityAuthority, now| {
         (imported.iter()).try_for_each(|root| state.check_identity_root(root))?;
         authority.rotate_root(imported, body.compromised, now)

@@ -95,7 +95,7 @@ impl<'a> Report<'a> {
         let tasks = self.placed_tasks();
         let pending = tasks
             .iter()
-            .filter(|it| self.progress(it) != Progress::Current);
+            .filter(|task| self.progress(task) != Progress::Current);
         let blockers = (self.state).identity_rotation_blockers(self.reports, self.now);
         let roots = authority.roots().filter_map(|(pem, state)| {
             let root = CertificateInfo::from_pem(pem)?;
@@ -122,13 +122,13 @@ impl<'a> Report<'a> {
             jwt_keys: jwt_keys.collect(),
             rotation: authority.rotation_step().map(RotationStep::to_json),
             blocking_tasks: blockers.len(),
-            waiting_for: (blockers.iter().take(MAX_LISTED).map(|it| self.task(it))).collect(),
+            waiting_for: (blockers.iter().take(MAX_LISTED).map(|task| self.task(task))).collect(),
             tasks: tasks.len(),
             pending_tasks: pending.count(),
             offline_tasks: (self
                 .state
                 .identity_tasks()
-                .filter(|it| self.is_on_down_node(it)))
+                .filter(|task| self.is_on_down_node(task)))
             .count(),
             earliest_expiration: earliest.map(time_text),
             warnings: findings.iter().map(Finding::to_warning).collect(),

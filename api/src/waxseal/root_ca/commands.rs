@@ -131,14 +131,14 @@ pub(super) async fn plan(
             });
             plan.verdicts = verdicts(&change.verdict);
             (plan.must_rejoin, plan.warnings) = (change.must_rejoin, change.warnings);
-            plan.error = change.outcome.err().map(|it| it.to_string());
+            plan.error = change.outcome.err().map(|refusal| refusal.to_string());
         }
         Err(error) if error.status != StatusCode::BAD_REQUEST => return Err(error.into()),
         Err(error) => {
             if !wanted.cert_pem().is_empty() {
                 let (cert, key) = (wanted.cert_pem().as_bytes(), body.key.0.as_bytes());
                 let key = import::signing_pair(cert, key)
-                    .map(|it| it.key_pem)
+                    .map(|pair| pair.key_pem)
                     .unwrap_or_default();
                 plan.verdicts = verdicts(&judge(cert, key.as_bytes(), now));
             }
@@ -165,7 +165,7 @@ fn requested_ca(
     body: &RotateRequest,
     now: OffsetDateTime,
 ) -> Result<RequestedCa, ApiError> {
-    let [has_cert, has_key] = [&body.cert, &*body.key.0].map(|it| !it.is_empty());
+    let [has_cert, has_key] = [&body.cert, &*body.key.0].map(|value| !value.is_empty());
     let has_urls = !body.external_ca_urls.is_empty();
     if (body.generate && has_cert) || (has_urls && (has_key || !has_cert)) {
         return Err(ApiError::invalid_argument(

@@ -50,12 +50,16 @@ async fn import(
     }
     let (op, mut outcomes) = api.read(|state| plan(state, request.secrets)).await??;
     if request.dry_run {
-        let created = outcomes.iter_mut().filter(|it| it.outcome == Created);
-        created.for_each(|it| it.id.clear());
+        let created = outcomes
+            .iter_mut()
+            .filter(|outcome| outcome.outcome == Created);
+        created.for_each(|outcome| outcome.id.clear());
         return Ok(respond::ok(&outcomes)?);
     }
     let applied = api.propose(actor, Op::ImportSecrets(op)).await?;
-    let existing = outcomes.iter_mut().filter(|it| it.outcome != Created);
+    let existing = outcomes
+        .iter_mut()
+        .filter(|outcome| outcome.outcome != Created);
     for (outcome, version) in existing.zip(applied.current_versions) {
         outcome.outcome = update_outcome(outcome.version != version);
         outcome.version = version;
@@ -117,7 +121,9 @@ fn plan(
         digest_key: random_bytes::<32>()?.into(),
     });
     let op = ImportSecrets { created, updated };
-    let existing = outcomes.iter_mut().filter(|it| it.outcome != Created);
+    let existing = outcomes
+        .iter_mut()
+        .filter(|outcome| outcome.outcome != Created);
     for (outcome, is_changed) in existing.zip(state.check_import(&op)?) {
         outcome.outcome = update_outcome(is_changed);
     }

@@ -73,7 +73,7 @@ async fn change(
 async fn read(api: &ApiState) -> Result<(objects::SecretKeys, String), ApiError> {
     let read = api.read(|state| {
         let keys = objects::SecretKeys::clone(state.secret_keys()?);
-        let issuer = login_issuer(state.cluster().map_or("", |it| &it.id));
+        let issuer = login_issuer(state.cluster().map_or("", |cluster| &cluster.id));
         Ok::<_, Refusal>((keys, issuer))
     });
     Ok(read.await??)
@@ -81,9 +81,9 @@ async fn read(api: &ApiState) -> Result<(objects::SecretKeys, String), ApiError>
 
 fn describe(keys: &objects::SecretKeys, login_issuer: String) -> SecretKeys {
     let [login_key, next_login_key] = keys.public_login_keys();
-    let sealing_keys = keys.sealing_keys.iter().map(|it| SealingKey {
-        public_key: it.public_key.clone(),
-        created_at: timestamp_text(it.created_at.as_ref()),
+    let sealing_keys = keys.sealing_keys.iter().map(|key| SealingKey {
+        public_key: key.public_key.clone(),
+        created_at: timestamp_text(key.created_at.as_ref()),
     });
     SecretKeys {
         sealing_keys: sealing_keys.collect(),

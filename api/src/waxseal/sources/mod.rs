@@ -141,7 +141,7 @@ fn changed(
         let SourceGrant { stack, prefix } = SourceGrant::new(&removed.stack, &removed.prefix);
         let count = source.grants.len();
         (source.grants)
-            .retain(|it| it.stack != stack || !(prefix.is_empty() || it.prefix == prefix));
+            .retain(|grant| grant.stack != stack || !(prefix.is_empty() || grant.prefix == prefix));
         if source.grants.len() == count {
             return Err(
                 ApiError::bad_request(format!("stack {stack:?} has no such grant")).hint(format!(
@@ -152,7 +152,7 @@ fn changed(
         }
     }
     let added = request.grants_add.iter();
-    (source.grants).extend(added.map(|it| SourceGrant::new(&it.stack, &it.prefix)));
+    (source.grants).extend(added.map(|grant| SourceGrant::new(&grant.stack, &grant.prefix)));
     let mut unused = VaultSource::default();
     change_vault(source.vault.as_mut().unwrap_or(&mut unused), &mut request)?;
     match &source.vault {
@@ -179,7 +179,7 @@ fn change_vault(vault: &mut VaultSource, request: &mut SourceRequest) -> Result<
     let secret_id = request.secret_id.take().map(|it| it.in_one_line());
     let has_secret_id = secret_id
         .as_ref()
-        .map_or(!vault.secret_id.is_empty(), |it| !it.is_empty());
+        .map_or(!vault.secret_id.is_empty(), |secret| !secret.is_empty());
     match (request.jwt_role.take(), request.role_id.take(), &secret_id) {
         (None, None, None) => {}
         (Some(role), None, None) => (vault.role, vault.secret_id) = (role, String::new()),
@@ -236,7 +236,7 @@ async fn respond_with_source(
     reports: &Reports,
 ) -> Result<Response, ApiError> {
     let all = api.read(|state| describe_all(state, reports)).await?;
-    let source = all.iter().find(|it| it.name == name);
+    let source = all.iter().find(|source| source.name == name);
     respond::ok(source.ok_or_else(|| ApiError::not_found("source", name))?)
 }
 
@@ -262,13 +262,15 @@ fn describe(state: &ClusterState, source: &SecretSource, health: &SourceHealth) 
             auth: auth_method(vault).to_owned(),
             auth_mount: vault.auth_mount.clone(),
             role: vault.role.clone(),
-            jwt_issuer: cluster.map(|it| login_issuer(&it.id)).unwrap_or_default(),
+            jwt_issuer: cluster
+                .map(|cluster| login_issuer(&cluster.id))
+                .unwrap_or_default(),
             jwt_audience: cluster.map(|_| source.name.clone()).unwrap_or_default(),
         }
     });
-    let grants = source.grants.iter().map(|it| json::SourceGrant {
-        stack: it.stack.clone(),
-        prefix: it.prefix.clone(),
+    let grants = source.grants.iter().map(|grant| json::SourceGrant {
+        stack: grant.stack.clone(),
+        prefix: grant.prefix.clone(),
     });
     let lacking = state.managers_without_program(source);
     Source {
@@ -278,7 +280,7 @@ fn describe(state: &ClusterState, source: &SecretSource, health: &SourceHealth) 
         updated_at: timestamp_text(meta.updated_at.as_ref()),
         refresh_secs: source.refresh_secs,
         vault,
-        managers_without_program: lacking.map(|it| node_name(it).to_owned()).collect(),
+        managers_without_program: lacking.map(|node| node_name(node).to_owned()).collect(),
         grants: grants.collect(),
         secrets: health.secrets,
         failing: health.failing,

@@ -70,7 +70,9 @@ pub(super) async fn reports(api: &ApiState) -> Result<Reports, ApiError> {
     let reports =
         (api.store).refresh_secrets(Actor::default(), Vec::new(), RefreshOptions::default());
     let reports = reports.await?.into_iter();
-    Ok(reports.map(|it| (it.secret_id.clone(), it)).collect())
+    Ok(reports
+        .map(|report| (report.secret_id.clone(), report))
+        .collect())
 }
 
 pub(super) fn status(report: Option<&RefreshReport>, is_admin: bool) -> RefreshStatus {
@@ -122,11 +124,11 @@ fn origins(state: &ClusterState, grant: &Grant, reports: &Reports) -> Origins {
     });
     let retained = state
         .retained_values()
-        .filter(|it| grant.scope.owns(it.name));
-    let retained = retained.map(|it| RetainedValue {
-        name: it.name.to_owned(),
-        removed_at: timestamp_text(Some(&it.removed_at)),
-        retained_until: seconds_text(it.until),
+        .filter(|retained| grant.scope.owns(retained.name));
+    let retained = retained.map(|retained| RetainedValue {
+        name: retained.name.to_owned(),
+        removed_at: timestamp_text(Some(&retained.removed_at)),
+        retained_until: seconds_text(retained.until),
     });
     let mut secrets: Vec<_> = secrets.collect();
     secrets.sort_by(|one, other| one.name.cmp(&other.name));
@@ -165,11 +167,11 @@ async fn refresh(
         )
     };
     let secrets = api.read(|state| {
-        let secrets = request.names.iter().map(|it| find(state, it));
+        let secrets = request.names.iter().map(|name| find(state, name));
         secrets.collect::<Result<Vec<_>, _>>()
     });
     let secrets = secrets.await??;
-    let ids = secrets.iter().map(|it| it.id.clone()).collect();
+    let ids = secrets.iter().map(|secret| secret.id.clone()).collect();
     let options = RefreshOptions {
         force: request.force,
         accept_older: request.accept_older,
@@ -179,7 +181,7 @@ async fn refresh(
     let mut outcomes = Vec::new();
     api.store.with_applied_state(0, &mut |state| {
         let known = reports.iter().filter_map(|report| {
-            let requested = secrets.iter().find(|it| it.id == report.secret_id);
+            let requested = secrets.iter().find(|secret| secret.id == report.secret_id);
             let secret = requested.or(state.secret(&report.secret_id))?;
             (grant.scope.owns(secret_name(secret))).then(|| outcome(secret, report, &grant))
         });
@@ -212,7 +214,7 @@ pub(super) async fn refresh_groups(
         let groups = state
             .secrets_with_origin()
             .filter_map(|(it, _)| state.group_of(it));
-        groups.filter(|it| wanted.contains(it)).count()
+        groups.filter(|group| wanted.contains(group)).count()
     });
     let (members, is_forced) = (members.await?, options.force);
     limits::reserve_records(members)?;
@@ -228,7 +230,7 @@ pub(super) async fn refresh_groups(
     if !is_forced {
         let unchanged = reports
             .iter()
-            .filter(|it| matches!(it.outcome(), Outcome::Unchanged | Outcome::Overridden));
+            .filter(|report| matches!(report.outcome(), Outcome::Unchanged | Outcome::Overridden));
         // The request itself always counts.
         limits::refund_records(unchanged.count().min(members.saturating_sub(1)));
     }
@@ -287,7 +289,7 @@ async fn purge(
 ) -> Result<Response, Problem> {
     let lookup = api.read(|state| {
         let mut retained = state.retained_values();
-        let is_retained = retained.any(|it| it.name.eq_ignore_ascii_case(&name));
+        let is_retained = retained.any(|retained| retained.name.eq_ignore_ascii_case(&name));
         // The name of a retained value must not be mistaken for the prefix of another secret's ID.
         if retained_only
             || is_retained && grant.scope.owns(&name) && state.secret_named(&name).is_none()
@@ -298,17 +300,17 @@ async fn purge(
     });
     let secret = lookup
         .await?
-        .map(|it| found(it, "secret", &name))
+        .map(|lookup| found(lookup, "secret", &name))
         .transpose()?;
     let op = PurgeSecret {
         name: secret.as_deref().map_or(&*name, secret_name).to_owned(),
-        secret_id: secret.map(|it| it.id.clone()).unwrap_or_default(),
+        secret_id: secret.map(|secret| secret.id.clone()).unwrap_or_default(),
         only_if_expired: false,
     };
     let has_value = |state: &ClusterState| {
         state
             .retained_values()
-            .any(|it| it.name.eq_ignore_ascii_case(&name))
+            .any(|retained| retained.name.eq_ignore_ascii_case(&name))
     };
     if retained_only && !(grant.scope.owns(&name) && api.read(has_value).await?) {
         return Err(ApiError::not_found("retained value", &name).into());

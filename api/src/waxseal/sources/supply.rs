@@ -72,8 +72,8 @@ pub(crate) async fn complete_update(
                 .hint("give the secret a new name"),
         );
     }
-    let old_origin = old.origin.as_ref().map(|it| &it.from);
-    if origin.as_ref().map(|it| &it.from) == old_origin || (origin.is_none() && !is_file) {
+    let old_origin = old.origin.as_ref().map(|origin| &origin.from);
+    if origin.as_ref().map(|origin| &origin.from) == old_origin || (origin.is_none() && !is_file) {
         return Ok(());
     }
     if !is_deploy {
@@ -102,8 +102,8 @@ pub(crate) async fn propose(api: &ApiState, actor: Actor, op: Op) -> Result<(), 
         Op::CreateSecret(op) => op
             .secret
             .as_ref()
-            .filter(|it| it.origin.is_some())
-            .map(|it| it.id.clone()),
+            .filter(|secret| secret.origin.is_some())
+            .map(|secret| secret.id.clone()),
         Op::UpdateSecret(op) => op.origin_change.as_ref().map(|_| op.secret_id.clone()),
         _ => None,
     };
@@ -124,7 +124,7 @@ async fn align_fields(api: &ApiState, actor: Actor, id: String) {
         let (own, group) = (secret.origin.as_ref()?.sourced()?, state.group_of(secret));
         let mut others = state.secrets_with_origin().filter(|(_, it)| {
             it.sourced()
-                .is_some_and(|it| it.reference == own.reference && it.field != own.field)
+                .is_some_and(|value| value.reference == own.reference && value.field != own.field)
         });
         Some(others.any(|(other, _)| state.group_of(other) == group))
     });
@@ -142,7 +142,7 @@ async fn origin_of(
     api: &ApiState,
     spec: &mut SecretSpec,
 ) -> Result<Option<SecretOrigin>, ApiError> {
-    let driver = spec.driver.as_deref().map_or("", |it| &it.name);
+    let driver = spec.driver.as_deref().map_or("", |driver| &driver.name);
     if !["", GENERATE_DRIVER].contains(&driver) {
         api.read(|state| state.source_for_driver(driver).map(drop))
             .await??;

@@ -64,8 +64,10 @@ pub(crate) fn routes() -> Routes {
 
 async fn list(State(api): State<ApiState>, Visible(scope): Visible) -> Result<Response, Problem> {
     let stacks = api.read(|state| {
-        let visible = state.confinements().filter(|it| is_visible(&scope, it));
-        visible.map(|it| describe(it)).collect::<Vec<_>>()
+        let visible = state
+            .confinements()
+            .filter(|stack| is_visible(&scope, stack));
+        visible.map(|stack| describe(stack)).collect::<Vec<_>>()
     });
     Ok(respond::ok(&stacks.await?)?)
 }
@@ -76,7 +78,7 @@ async fn inspect(
     Id(name): Id,
 ) -> Result<Response, Problem> {
     let stack = api.read(|state| state.confinement(&name).cloned()).await?;
-    let stack = stack.filter(|it| is_visible(&scope, it));
+    let stack = stack.filter(|stack| is_visible(&scope, stack));
     let stack = stack.ok_or_else(|| ApiError::not_found(KIND, &name))?;
     Ok(respond::ok(&describe(&stack))?)
 }

@@ -101,7 +101,9 @@ fn edit_policy(
             continue;
         }
         for name in given {
-            let index = names.iter().position(|it| it.eq_ignore_ascii_case(&name));
+            let index = names
+                .iter()
+                .position(|other| other.eq_ignore_ascii_case(&name));
             names.remove(index.ok_or_else(|| {
                 ApiError::bad_request(format!("the policy doesn't list {what} {name:?}"))
                     .hint("remove only the stacks and services that it lists")
@@ -121,13 +123,15 @@ fn id_of(state: &ClusterState, kind: Kind, input: &str) -> Result<String, ApiErr
 fn describe_policy(state: &ClusterState, kind: Kind, input: &str) -> Result<UsePolicy, ApiError> {
     let id = id_of(state, kind, input)?;
     let annotations = state.payload_annotations(PayloadId::new(kind, &id));
-    let name = annotations.map(|it| it.name.clone()).unwrap_or_default();
+    let name = annotations
+        .map(|annotations| annotations.name.clone())
+        .unwrap_or_default();
     let Some(policy) = state.use_policy(PayloadId::new(kind, &id)) else {
         let owner = owner_of(&name).and_then(|stack| state.confinement(stack));
         return Ok(UsePolicy {
             is_default: true,
             unconfined_services: owner.is_none(),
-            stacks: Vec::from_iter(owner.map(|it| it.stack.clone())),
+            stacks: Vec::from_iter(owner.map(|stack| stack.stack.clone())),
             services: Vec::new(),
             name,
         });

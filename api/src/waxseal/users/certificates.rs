@@ -183,16 +183,16 @@ fn authority_for(
     serial: Serial,
 ) -> Option<Arc<AccessAuthority>> {
     let mut certificates = state.user(user_id)?.certificates.iter();
-    certificates.find(|it| it.serial == serial.as_bytes())?;
+    certificates.find(|cert| cert.serial == serial.as_bytes())?;
     state.access_authority().cloned()
 }
 
 /// Finds one of a user's serials by a prefix in hex.
 fn find_serial(user: &User, text: &str) -> Lookup<Vec<u8>> {
     let prefix = text.to_ascii_lowercase();
-    let serials = user.certificates.iter().map(|it| &it.serial);
+    let serials = user.certificates.iter().map(|cert| &cert.serial);
     let mut matching =
-        serials.filter(|it| !prefix.is_empty() && hex::encode(it).starts_with(&prefix));
+        serials.filter(|serial| !prefix.is_empty() && hex::encode(serial).starts_with(&prefix));
     match (matching.next(), matching.count()) {
         (None, _) => Lookup::NotFound,
         (Some(serial), 0) => Lookup::Found(Arc::new(serial.clone())),

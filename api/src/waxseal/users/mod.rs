@@ -186,7 +186,7 @@ fn update_command(user: &objects::User, body: UserUpdateRequest) -> Result<Updat
     }
     let is_removed = |stack: &String| {
         let mut removed = body.remove_stacks.iter();
-        removed.any(|it| it.eq_ignore_ascii_case(stack))
+        removed.any(|other| other.eq_ignore_ascii_case(stack))
     };
     let mut stacks = user.stacks.clone();
     stacks.retain(|stack| matches!(role, Role::Deployer | Role::Viewer) && !is_removed(stack));
@@ -225,27 +225,27 @@ async fn read_user(api: &ApiState, input: &str) -> Result<User, ApiError> {
 fn describe(state: &ClusterState, user: &objects::User, now: OffsetDateTime) -> User {
     // Once the CA has expired, managers reject every handshake, even if an earlier release issued a
     // certificate that outlasts the CA.
-    let ca = state.access_authority().and_then(|it| it.ca());
-    let has_ca_expired = ca.is_some_and(|it| it.validity.has_expired(now));
+    let ca = state.access_authority().and_then(|ca| ca.ca());
+    let has_ca_expired = ca.is_some_and(|ca| ca.validity.has_expired(now));
     let meta = user.meta.unwrap_or_default();
     let is_unconfined =
         |stack: &&String| user.role() == Role::Deployer && state.confinement(stack).is_none();
-    let starts_later = |it: &objects::UserCertificate| {
-        let issued_at = it.issued_at.as_ref().and_then(date_time);
+    let starts_later = |cert: &objects::UserCertificate| {
+        let issued_at = cert.issued_at.as_ref().and_then(date_time);
         issued_at.is_some_and(|at| at - now > BACKDATE)
     };
-    let certificates = user.certificates.iter().map(|it| UserCertificate {
-        serial: hex::encode(&it.serial),
-        status: match it.status_at(now.unix_timestamp()) {
+    let certificates = user.certificates.iter().map(|cert| UserCertificate {
+        serial: hex::encode(&cert.serial),
+        status: match cert.status_at(now.unix_timestamp()) {
             CertificateStatus::Valid if has_ca_expired => CertificateStatus::Expired,
-            CertificateStatus::Valid if starts_later(it) => CertificateStatus::NotYetValid,
+            CertificateStatus::Valid if starts_later(cert) => CertificateStatus::NotYetValid,
             status => status,
         }
         .to_json(),
-        host: it.host.clone(),
-        issued_at: timestamp_text(it.issued_at.as_ref()),
-        expires_at: timestamp_text(it.not_after.as_ref()),
-        revoked_at: it.revoked_at.map(|at| timestamp_text(Some(&at))),
+        host: cert.host.clone(),
+        issued_at: timestamp_text(cert.issued_at.as_ref()),
+        expires_at: timestamp_text(cert.not_after.as_ref()),
+        revoked_at: cert.revoked_at.map(|at| timestamp_text(Some(&at))),
     });
     User {
         id: user.id.clone(),

@@ -107,7 +107,7 @@ pub(crate) fn routes() -> Routes {
 
 async fn default_rollout(State(api): State<ApiState>) -> Result<Response, Problem> {
     let safe = api
-        .read(|state| state.cluster().is_some_and(|it| it.safe_rollouts))
+        .read(|state| state.cluster().is_some_and(|cluster| cluster.safe_rollouts))
         .await?;
     Ok(respond::ok(&SecretRollout { safe: Some(safe) })?)
 }
@@ -184,7 +184,7 @@ async fn update(
     }
     let has_other = bodies
         .iter()
-        .any(|it| it.rollback.is_some() || it.keep.is_some());
+        .any(|update| update.rollback.is_some() || update.keep.is_some());
     if has_other && (request.safe || request.replace) {
         let field = if request.safe { "safe" } else { "replace" };
         return Err(
@@ -367,7 +367,7 @@ fn versions(
             },
             created_by: kept.created_by,
         });
-    let status = rollout_status(state, object, now, |it| scope.sees::<Task>(state, it));
+    let status = rollout_status(state, object, now, |task| scope.sees::<Task>(state, task));
     Some(Versions {
         name: name_of(state, PayloadId::new(kind, &id)),
         version: history.present,

@@ -136,8 +136,8 @@ pub(super) fn describe_skipped(status: &RolloutStatus<'_>) -> Vec<String> {
             }
         }
     });
-    let services = status.not_replaced.iter().map(|it| {
-        let name = service_name(it);
+    let services = status.not_replaced.iter().map(|service| {
+        let name = service_name(service);
         format!(
             "service {name} isn't restarted because it is a job or has the inplace or pin policy"
         )

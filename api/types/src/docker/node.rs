@@ -128,14 +128,14 @@ impl Node {
     /// Returns the versions of Waxseal and of Docker Engine, for those that the node is running.
     pub fn versions(&self) -> (Option<&str>, Option<&str>) {
         let engine = &self.description.engine;
-        let reported = Some(engine.engine_version.as_str()).filter(|it| !it.is_empty());
+        let reported = Some(engine.engine_version.as_str()).filter(|version| !version.is_empty());
         let has = |name: &str| {
             let mut plugins = engine.plugins.iter();
-            plugins.any(|it| it.r#type == "Waxseal" && it.name == name)
+            plugins.any(|plugin| plugin.r#type == "Waxseal" && plugin.name == name)
         };
         // A node without an engine reports Waxseal's version as the engine's.
         match engine.labels.get("waxseal.version").map(String::as_str) {
-            Some(own) => (Some(own), reported.filter(|it| *it != own)),
+            Some(own) => (Some(own), reported.filter(|version| *version != own)),
             None if has("engine") => (Some("unknown"), reported),
             None if has("host") => (reported, None),
             None => (None, reported),
@@ -150,13 +150,13 @@ impl Node {
     /// Returns true for a manager that the leader can reach.
     pub fn is_reachable(&self) -> bool {
         let manager = self.manager_status.as_ref();
-        manager.is_some_and(|it| it.reachability == Reachability::Reachable)
+        manager.is_some_and(|status| status.reachability == Reachability::Reachable)
     }
 
     /// Returns true if the node is ready and isn't an unreachable manager.
     pub fn is_up(&self) -> bool {
         let manager = self.manager_status.as_ref();
         self.status.state == NodeState::Ready
-            && manager.is_none_or(|it| it.reachability != Reachability::Unreachable)
+            && manager.is_none_or(|status| status.reachability != Reachability::Unreachable)
     }
 }

@@ -427,7 +427,7 @@ impl Core {
     pub(crate) fn deks_in_use(&self) -> Vec<DekId> {
         let state = self.lock();
         let mut deks = self.progress.purging_deks.lock().clone();
-        deks.extend(state.segments.iter().map(|it| it.cipher.dek_id()));
+        deks.extend(state.segments.iter().map(|segment| segment.cipher.dek_id()));
         deks
     }
 

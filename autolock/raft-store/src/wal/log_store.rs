@@ -304,7 +304,7 @@ impl<C: StoreConfig> LogStore<C> {
 
     /// Returns how long the write in progress has taken so far, or `None` if there is none.
     pub fn current_write_time(&self) -> Option<Duration> {
-        self.core.progress.busy_since.lock().map(|it| it.elapsed())
+        self.core.progress.busy_since.lock().map(|at| at.elapsed())
     }
 
     /// Returns a histogram of write durations, including syncs, since the log was opened.
@@ -321,7 +321,7 @@ impl<C: StoreConfig> LogStore<C> {
     /// Returns an entry without decrypting it, if its proposer still holds the command.
     fn recall(&self, log_id: LogId) -> Option<C::Entry> {
         let latest = self.latest.lock();
-        let latest = latest.as_ref().filter(|it| it.log_id == log_id)?;
+        let latest = latest.as_ref().filter(|latest| latest.log_id == log_id)?;
         let payload = EntryPayload::Normal((latest.command)()?);
         Some(Entry { log_id, payload })
     }

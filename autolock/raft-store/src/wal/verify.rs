@@ -18,7 +18,7 @@ impl Core {
         for segment in segments
             .iter()
             .rev()
-            .filter(|it| it.sequence <= synced.sequence)
+            .filter(|segment| segment.sequence <= synced.sequence)
         {
             let head = read(segment, 0, SEGMENT_HEADER_LEN)?;
             let (header, _) = SegmentHeader::open(&head, &self.keys.ring(), &self.owner)
@@ -51,7 +51,7 @@ impl Core {
                 )
             };
             let header = RecordHeader::decode(&read(segment, at, RECORD_HEADER_LEN)?, segment.id());
-            let header = header.filter(|it| it.body_len <= self.limits.segment_bytes);
+            let header = header.filter(|header| header.body_len <= self.limits.segment_bytes);
             let bytes = &read(segment, at, header.ok_or_else(damaged)?.disk_len() as usize)?;
             let mut reader = Records {
                 bytes,

@@ -35,9 +35,11 @@ fn zeros_after_a_write_neither_grow_a_segment_nor_overwrite_records() {
     drop(log);
     let paths = fs::read_dir(dir.path())
         .unwrap()
-        .map(|it| it.unwrap().path());
-    let segments = paths.filter(|path| path.extension().is_some_and(|it| it == "seg"));
-    let sizes: Vec<_> = segments.map(|it| fs::metadata(it).unwrap().len()).collect();
+        .map(|entry| entry.unwrap().path());
+    let segments = paths.filter(|path| path.extension().is_some_and(|name| name == "seg"));
+    let sizes: Vec<_> = segments
+        .map(|path| fs::metadata(path).unwrap().len())
+        .collect();
     let limit = u64::from(small_limits().segment_bytes);
     assert!(
         sizes.len() >= 3 && sizes.iter().all(|size| *size <= limit),

@@ -136,7 +136,7 @@ impl RequestedCa {
             _ => {}
         }
         let key = self.key_pem.as_ref();
-        let verdict = judge(cert, key.map_or(&[], |it| it.as_bytes()), now);
+        let verdict = judge(cert, key.map_or(&[], |text| text.as_bytes()), now);
         verdict.require(Verifier::Waxseal)?;
         let new = NewRoot {
             cert_pem: self.cert_pem.clone(),
@@ -281,9 +281,9 @@ pub fn decide_change(
         }
         let next = present
             .target_pem
-            .and_then(|it| IssuerInfo::all_from_pem(it).ok());
+            .and_then(|pem| IssuerInfo::all_from_pem(pem).ok());
         let has_intermediate =
-            !present.issuer_chain_pem.is_empty() || next.is_some_and(|it| it.len() > 1);
+            !present.issuer_chain_pem.is_empty() || next.is_some_and(|chain| chain.len() > 1);
         if has_intermediate && !has_expired {
             return Err(ChangeRefusal::RootIsOffline);
         }
@@ -346,11 +346,11 @@ fn split_last(pem: &str) -> (&str, &str) {
 
 fn check_lifetime(cert_pem: &str, now: OffsetDateTime) -> Result<(), ChangeRefusal> {
     let root = TrustBundle::from_pem(split_last(cert_pem).1.as_bytes(), now).ok();
-    let roots = root.iter().flat_map(|it| it.validities().cloned());
+    let roots = root.iter().flat_map(|bundle| bundle.validities().cloned());
     let all = CaValidity::all_from_pem(CaKind::Intermediate, cert_pem.as_bytes());
     let is_plain_root = root.is_some() && all.len() == 1;
-    let mut needed = (roots.map(|it| (it, MIN_ROOT_LIFETIME)))
-        .chain(all.into_iter().map(|it| (it, MIN_INTERMEDIATE_LIFETIME)));
+    let mut needed = (roots.map(|ca| (ca, MIN_ROOT_LIFETIME)))
+        .chain(all.into_iter().map(|ca| (ca, MIN_INTERMEDIATE_LIFETIME)));
     match needed.find(|(ca, lifetime)| ca.not_after < now + *lifetime) {
         None => Ok(()),
         Some(_) if is_plain_root => Err(ChangeRefusal::ExpiresTooSoon),
@@ -373,7 +373,7 @@ fn cross_sign(
     let own = judge(new.cert_pem.as_bytes(), b"", now);
     let is_accepted = judge(chain.as_bytes(), b"", now).allows_cross_signature(&own)
         && (new.authority(now).ok())
-            .is_none_or(|it| it.sign_trials(&cross_signed, trust, now).is_ok());
+            .is_none_or(|root| root.sign_trials(&cross_signed, trust, now).is_ok());
     is_accepted.then_some(cross_signed)
 }
 

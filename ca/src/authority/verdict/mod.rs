@@ -77,7 +77,7 @@ impl Verdict {
     pub fn against(&self, verifier: Verifier) -> impl Iterator<Item = &Objection> {
         self.objections
             .iter()
-            .filter(move |it| it.is_from(verifier))
+            .filter(move |objection| objection.is_from(verifier))
     }
 
     /// Checks that a verifier accepts the CA.
@@ -130,9 +130,11 @@ pub fn judge(cert_pem: &[u8], key_pem: &[u8], now: OffsetDateTime) -> Verdict {
     };
     let mut verdict = Verdict { objections };
     if !key_pem.is_empty() && verdict.require(Verifier::Waxseal).is_ok() {
-        let loaded = RootAuthority::load(cert_pem, key_pem, now).map_err(|it| it.to_string());
-        let tried = loaded.and_then(|it| it.sign_trials("", it.trust(), now));
-        let failure = tried.err().map(|it| Objection::unusable(cert_pem, it));
+        let loaded = RootAuthority::load(cert_pem, key_pem, now).map_err(|error| error.to_string());
+        let tried = loaded.and_then(|root| root.sign_trials("", root.trust(), now));
+        let failure = tried
+            .err()
+            .map(|error| Objection::unusable(cert_pem, error));
         verdict.objections.extend(failure);
     }
     verdict
@@ -170,7 +172,7 @@ impl RootAuthority {
     /// Returns the first reason that Waxseal nodes can't use this CA. See [`judge`].
     pub fn import(cert_pem: &[u8], key_pem: &[u8], now: OffsetDateTime) -> Result<Self, Objection> {
         judge(cert_pem, key_pem, now).require(Verifier::Waxseal)?;
-        Self::load(cert_pem, key_pem, now).map_err(|it| Objection::unusable(cert_pem, it))
+        Self::load(cert_pem, key_pem, now).map_err(|error| Objection::unusable(cert_pem, error))
     }
 
     pub(crate) fn load(
@@ -205,8 +207,10 @@ impl RootAuthority {
             NodeCredentials::new(chain.as_bytes(), key, trust, now)?;
             Ok(())
         };
-        self.key.check_can_sign().map_err(|it| it.to_string())?;
+        self.key
+            .check_can_sign()
+            .map_err(|error| error.to_string())?;
         let mut roles = [Role::Manager, Role::Worker].into_iter();
-        roles.try_for_each(sign).map_err(|it| it.to_string())
+        roles.try_for_each(sign).map_err(|error| error.to_string())
     }
 }

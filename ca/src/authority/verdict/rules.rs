@@ -132,11 +132,12 @@ fn check_printable(certificate: &X509Certificate<'_>) -> Option<Found> {
     let values = certificate
         .subject()
         .iter_attributes()
-        .map(|it| it.attr_value());
+        .map(|part| part.attr_value());
     let mut bytes = values
-        .filter(|it| it.tag() == Tag::PrintableString)
-        .flat_map(|it| it.data);
-    let wrong = bytes.find(|it| !it.is_ascii_alphanumeric() && !b" '()+,-./:=?*&".contains(it))?;
+        .filter(|value| value.tag() == Tag::PrintableString)
+        .flat_map(|value| value.data);
+    let wrong =
+        bytes.find(|byte| !byte.is_ascii_alphanumeric() && !b" '()+,-./:=?*&".contains(byte))?;
     let field = format!(
         "subject, with {:?} in a PrintableString",
         char::from(*wrong)
@@ -149,7 +150,8 @@ fn check_syntax(subtree: &GeneralSubtree<'_>) -> Option<Found> {
     let is_domain = |name: &str| {
         let mut labels = name.strip_prefix('.').unwrap_or(name).split('.');
         name.is_empty()
-            || labels.all(|it| !it.is_empty() && it.bytes().all(|it| it.is_ascii_graphic()))
+            || labels
+                .all(|label| !label.is_empty() && label.bytes().all(|byte| byte.is_ascii_graphic()))
     };
     let (name, waxseal, docker) = match subtree.base {
         GeneralName::DNSName(name) => (
@@ -183,7 +185,7 @@ fn check_critical(extension: &X509Extension<'_>, is_root: bool) -> Option<Found>
 }
 
 fn check_extension(extension: &X509Extension<'_>, below: usize, is_root: bool) -> Option<Found> {
-    let is_below = |limit: Option<u32>, count| limit.is_some_and(|it| (it as usize) < count);
+    let is_below = |limit: Option<u32>, count| limit.is_some_and(|limit| (limit as usize) < count);
     match extension.parsed_extension() {
         ParsedExtension::BasicConstraints(constraints) => {
             is_below(constraints.path_len_constraint, below)
@@ -220,7 +222,7 @@ fn check_names(constraints: &NameConstraints<'_>, is_critical: bool) -> Option<F
     .map(|subtrees| subtrees.as_deref().unwrap_or_default());
     // 1. Node IDs are random, so only the empty constraint, which matches any name, permits them.
     let fixed = ["", Role::Manager.ou(), Role::Worker.ou(), CA_SERVER_NAME];
-    let is_needed = |name: &str| fixed.iter().any(|it| it.eq_ignore_ascii_case(name));
+    let is_needed = |name: &str| fixed.iter().any(|other| other.eq_ignore_ascii_case(name));
     let is_limited =
         dns_names(permitted).next().is_some() && !dns_names(permitted).any(str::is_empty);
     if is_limited || dns_names(excluded).any(is_needed) {

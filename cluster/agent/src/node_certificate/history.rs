@@ -80,7 +80,9 @@ pub(crate) async fn fetch_history(
 ) -> Result<(u64, Option<VerifiedTrust>), tonic::Status> {
     let request = HistoryRequest {
         cluster_id: cluster_id.to_owned(),
-        key: anchor(tls).map(|it| it.key).unwrap_or_default(),
+        key: anchor(tls)
+            .map(|checkpoint| checkpoint.key)
+            .unwrap_or_default(),
         ..HistoryRequest::default()
     };
     let mut manager = channel.root_path();
@@ -155,7 +157,9 @@ async fn refresh_managers(context: &AgentContext) -> Infallible {
     let mut tried = Vec::new();
     loop {
         // This can't fail because `context` holds the sender.
-        let _ = status.wait_for(|it| !it.session.is_registered()).await;
+        let _ = status
+            .wait_for(|status| !status.session.is_registered())
+            .await;
         tokio::time::sleep(REFRESH_INTERVAL).await;
         let chosen = context
             .choose_manager(&tried)
@@ -221,9 +225,9 @@ impl Update {
             .summary
             .managers
             .iter()
-            .filter(|it| !it.addr.is_empty());
+            .filter(|manager| !manager.addr.is_empty());
         members
-            .map(|it| ManagerAddress::new(&it.node_id, &it.addr))
+            .map(|manager| ManagerAddress::new(&manager.node_id, &manager.addr))
             .collect()
     }
 }
@@ -235,9 +239,9 @@ impl ManagerKeys for Update {
             .summary
             .managers
             .iter()
-            .filter(|it| it.node_id == claimed.node_id);
+            .filter(|manager| manager.node_id == claimed.node_id);
         managers
-            .flat_map(|it| &it.keys)
-            .any(|it| it.digest == key.as_bytes())
+            .flat_map(|manager| &manager.keys)
+            .any(|manager_key| manager_key.digest == key.as_bytes())
     }
 }

@@ -198,7 +198,7 @@ async fn pause(context: &AgentContext, error: &RenewError, failures: u32) -> boo
     let asked_again = async {
         let mut status = context.status.subscribe();
         // These can't fail because `context` holds the sender.
-        let _ = status.wait_for(|it| !is_marked(it)).await;
+        let _ = status.wait_for(|status| !is_marked(status)).await;
         let _ = status.wait_for(is_marked).await;
         timer::sleep(MIN_RETRY_DELAY).await;
     };
@@ -463,7 +463,7 @@ async fn renew(context: &AgentContext) -> Result<(), RenewError> {
     let is_worker = context
         .tls
         .identity()
-        .is_some_and(|it| it.role == Role::Worker);
+        .is_some_and(|identity| identity.role == Role::Worker);
     if is_worker && credentials.identity().role == Role::Manager && is_stock(&channel).await {
         return Err(RenewError::PromotedByDocker);
     }

@@ -127,7 +127,7 @@ async fn until_accepted(
 
 impl Request {
     fn report(&mut self, context: &AgentContext, status: RejoinStatus) {
-        (context.status).send_modify(|it| it.rejoin = Some(status.clone()));
+        (context.status).send_modify(|agent_status| agent_status.rejoin = Some(status.clone()));
         if let Some(first) = self.first.take() {
             // The request continues if the client has disconnected.
             let _ = first.send(status);
@@ -161,8 +161,8 @@ impl Request {
         };
         let response = prove(context, &channel, csr, self.token.expose_text()).await?;
         // 4. Trust the history's last link, because it arrived over the verified connection.
-        let verified =
-            (response.trust).and_then(|it| history::verify(&it.links.first()?.into(), &it));
+        let verified = (response.trust)
+            .and_then(|signed| history::verify(&signed.links.first()?.into(), &signed));
         accepted.verified = Some(verified.ok_or(RejoinError::TokenIgnored)?);
         if response.outcome.is_some() {
             let chain = issued_chain(response.outcome)?;
@@ -217,9 +217,13 @@ impl Accepted {
         // 1. Replace the managers.
         let managers = vec![ManagerAddress::from_address(address)];
         store.save_managers(&managers).await?;
-        context.status.send_modify(|it| it.managers = managers);
+        context
+            .status
+            .send_modify(|status| status.managers = managers);
         // 2. Replace the root. A crash must not leave a shared root without its allowlist.
-        let rules = verified.map(|it| it.rules.clone()).unwrap_or_default();
+        let rules = verified
+            .map(|trust| trust.rules.clone())
+            .unwrap_or_default();
         store.save_issuers(&rules, &self.trust).await?;
         match self.credentials {
             Some(credentials) => {
@@ -240,14 +244,15 @@ impl Accepted {
                 link: None,
                 ..held.clone()
             };
-            verified.map_or(cleared.clone(), |it| raise(&cleared, it))
+            verified.map_or(cleared.clone(), |trust| raise(&cleared, trust))
         })
         .await;
         // 4. Start a new session, and discard the earlier failures.
         info!(manager = %address, "this node rejoined its cluster with a token");
         let _ = context.rejoin_needed.notified().now_or_never();
-        context.status.send_modify(|it| {
-            (it.session, it.renewal) = (SessionStatus::Connecting, RenewalStatus::default());
+        context.status.send_modify(|status| {
+            (status.session, status.renewal) =
+                (SessionStatus::Connecting, RenewalStatus::default());
         });
         context.renewals.send_modify(|count| *count += 1);
         Ok(())

@@ -43,19 +43,19 @@ pub(super) async fn report(context: &AgentContext, is_blocked: bool) -> HeldValu
     if let Some(gate) = context.containers.gate.as_ref().filter(|_| is_blocked) {
         let engine = DockerSocket::new(gate.socket());
         if let Ok(Ok(running)) = timeout(ENGINE_TIMEOUT, engine.running_tasks()).await {
-            values.retain(|it| !it.is_container || running.contains_key(&it.task_id));
+            values.retain(|value| !value.is_container || running.contains_key(&value.task_id));
         }
     }
-    values.sort_by_cached_key(|it| Reverse(task_state(context, it)));
+    values.sort_by_cached_key(|value| Reverse(task_state(context, value)));
     let mut seen = BTreeSet::new();
-    values.retain(|it| seen.insert((it.object_id.clone(), it.version)));
+    values.retain(|value| seen.insert((value.object_id.clone(), value.version)));
     for it in values {
         if it.pid == 0 {
             it.pid = native_pid(context, &it.task_id);
         }
         let payload =
             (set.as_ref()).and_then(|set| set.payload(it.kind(), &it.object_id, &it.task_id));
-        it.digest = payload.map_or_else(Vec::new, |it| HeldValue::digest_of(&it.data));
+        it.digest = payload.map_or_else(Vec::new, |payload| HeldValue::digest_of(&payload.data));
     }
     report.truncate(SERVER_MESSAGE_LIMIT / 2);
     report
@@ -81,7 +81,7 @@ pub(crate) async fn running_files(
     } = current(context, set.as_ref());
     let mut containers = BTreeMap::new();
     if let Some(gate) = &context.containers.gate
-        && values.iter().any(|it| it.is_container)
+        && values.iter().any(|value| value.is_container)
     {
         containers = DockerSocket::new(gate.socket()).running_tasks().await?;
     }
@@ -98,7 +98,7 @@ pub(crate) async fn running_files(
         };
         let Some(pid) = pid else { continue };
         value.pid = pid;
-        let task = set.as_ref().and_then(|it| it.tasks.get(&value.task_id));
+        let task = set.as_ref().and_then(|set| set.tasks.get(&value.task_id));
         files.push(RunningFile {
             value,
             started: start_time(pid).unwrap_or(0),
@@ -115,7 +115,7 @@ fn current(context: &AgentContext, set: Option<&AssignedSet>) -> HeldValues {
         Some(set) => list(context, set),
         None => load(&context.identities.exec_root_file(FILE)),
     };
-    (held.values).retain(|it| task_state(context, it) <= Some(TaskState::Running));
+    (held.values).retain(|value| task_state(context, value) <= Some(TaskState::Running));
     held
 }
 
@@ -162,9 +162,9 @@ pub(super) fn save(context: &AgentContext, set: &AssignedSet, saved: &mut Option
 /// Lists the newest tasks' values first, because the managers are most likely to lack those.
 fn list(context: &AgentContext, set: &AssignedSet) -> HeldValues {
     // A task that is waiting for its turn to start has no files.
-    let tasks = (set.tasks.values()).filter(|it| it.desired_state() >= TaskState::Running);
+    let tasks = (set.tasks.values()).filter(|task| task.desired_state() >= TaskState::Running);
     let mut tasks: Vec<_> = tasks
-        .filter(|it| context.reports.state(it) <= TaskState::Running)
+        .filter(|task| context.reports.state(task) <= TaskState::Running)
         .collect();
     tasks.sort_by_key(|task| Reverse(task.meta().created_at.map(|at| at.seconds)));
     let values = tasks.into_iter().flat_map(|task| {
@@ -201,16 +201,18 @@ fn files_of(task: &Task) -> impl Iterator<Item = (Kind, &str, &str, &FileTarget)
     let container = task.spec().container();
     let (secrets, configs) = (container.secrets.iter(), container.configs.iter());
     secrets
-        .filter_map(|it| {
+        .filter_map(|secret| {
             Some((
                 Kind::Secret,
-                &*it.secret_id,
-                &*it.secret_name,
-                it.file.as_ref()?,
+                &*secret.secret_id,
+                &*secret.secret_name,
+                secret.file.as_ref()?,
             ))
         })
-        .chain(configs.filter_map(|it| match it.target.as_ref()? {
-            Target::File(file) => Some((Kind::Config, &*it.config_id, &*it.config_name, file)),
+        .chain(configs.filter_map(|config| match config.target.as_ref()? {
+            Target::File(file) => {
+                Some((Kind::Config, &*config.config_id, &*config.config_name, file))
+            }
             Target::Runtime(_) => None,
         }))
 }
@@ -218,7 +220,7 @@ fn files_of(task: &Task) -> impl Iterator<Item = (Kind, &str, &str, &FileTarget)
 /// Returns the process ID of a native task, or 0 for a container.
 fn native_pid(context: &AgentContext, task_id: &str) -> u32 {
     let process = context.executor.process(task_id);
-    process.map_or(0, |it| it.pid())
+    process.map_or(0, |process| process.pid())
 }
 
 #[cfg(test)]

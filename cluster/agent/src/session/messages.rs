@@ -178,7 +178,7 @@ async fn follow_issuers(context: &AgentContext, message: &SessionMessage) {
     let is_current = message
         .checkpoint
         .as_ref()
-        .is_some_and(|it| it.number >= held);
+        .is_some_and(|link| link.number >= held);
     if (role == Some(Role::Worker) || is_current) && *context.tls.issuer_rules() != rules {
         context.tls.set_issuer_rules(rules);
     }

@@ -304,7 +304,7 @@ async fn send_heartbeats(
     session_id: &str,
 ) -> Result<Infallible, SessionEnd> {
     let (mut reporting, mut floor_changes) = (None, context.floor_changes.subscribe());
-    let mut problems = (context.containers.gate.as_ref()).map(|it| it.container_problems());
+    let mut problems = (context.containers.gate.as_ref()).map(|gate| gate.container_problems());
     loop {
         // A report reads the disk, and a stalled disk must not stop the heartbeats.
         let task = reporting.get_or_insert_with(|| {

@@ -252,7 +252,7 @@ mod tests {
         own.extend(HAS_LAUNCHER.then_some("Waxseal/variables"));
         assert_eq!(names(&facts)[5..], own);
         facts.limits = false;
-        own.retain(|it| *it != "Waxseal/limits");
+        own.retain(|name| *name != "Waxseal/limits");
         assert_eq!(names(&facts)[5..], own);
     }
 

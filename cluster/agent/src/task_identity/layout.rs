@@ -76,7 +76,8 @@ pub(super) struct Layout {
 impl Layout {
     /// Returns `None` if the ID isn't safe to use as a directory name.
     pub(super) fn new(root: &Path, task_id: &str) -> Option<Layout> {
-        let is_safe = !task_id.is_empty() && task_id.bytes().all(|it| it.is_ascii_alphanumeric());
+        let is_safe =
+            !task_id.is_empty() && task_id.bytes().all(|byte| byte.is_ascii_alphanumeric());
         is_safe.then(|| Layout {
             shared: root.join(".shared"),
             task: root.join(task_id),

@@ -289,7 +289,11 @@ fn pages(dir: &Path) -> usize {
     while let Some(path) = pending.pop() {
         let found = fs::symlink_metadata(&path).unwrap();
         if found.is_dir() {
-            pending.extend(fs::read_dir(path).unwrap().map(|it| it.unwrap().path()));
+            pending.extend(
+                fs::read_dir(path)
+                    .unwrap()
+                    .map(|entry| entry.unwrap().path()),
+            );
         } else if !inodes.contains(&found.ino()) {
             inodes.push(found.ino());
         }

@@ -175,7 +175,8 @@ impl Renewer<'_> {
                 self.work(jobs).await;
                 continue;
             }
-            let engine_changes = OptionFuture::from(engine.as_mut().map(|it| it.changed()));
+            let engine_changes =
+                OptionFuture::from(engine.as_mut().map(|receiver| receiver.changed()));
             tokio::select! {
                 Ok(()) = assigned.changed() => {}
                 Ok(()) = views.changed() => {}

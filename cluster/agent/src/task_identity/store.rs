@@ -301,10 +301,10 @@ impl TaskIdentities {
                 continue;
             };
             let bundle = record.bundle.as_ref().and_then(parse_bundle).map(Arc::new);
-            let known = bundles.iter().find(|it| Some(*it) == bundle.as_ref());
+            let known = bundles.iter().find(|other| Some(*other) == bundle.as_ref());
             let bundle = known
                 .cloned()
-                .or_else(|| bundle.inspect(|it| bundles.push(Arc::clone(it))));
+                .or_else(|| bundle.inspect(|bundle| bundles.push(Arc::clone(bundle))));
             let mut entry = Entry::new(record);
             entry.switched_at = Some(Instant::now());
             let served = match svid.zip(bundle) {

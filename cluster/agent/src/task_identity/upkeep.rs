@@ -112,7 +112,7 @@ fn explain_waiting(
         if context
             .reports
             .last(&task.id)
-            .is_none_or(|it| it.err != err)
+            .is_none_or(|status| status.err != err)
         {
             let status = TaskStatus {
                 timestamp: Some(timestamp(context.now())),
@@ -240,7 +240,9 @@ fn has_no_process(context: &AgentContext, task_id: &str) -> bool {
 /// Returns true if a task's program is gone. A task's status isn't enough: an unassigned task runs
 /// until its grace period ends, and containers are reported as failed while the engine is offline.
 async fn has_ended(context: &AgentContext, task_id: &str) -> bool {
-    let container = (context.identities).read(task_id, |it| it.map(|it| it.container.clone()));
+    let container = (context.identities).read(task_id, |other| {
+        other.map(|record| record.container.clone())
+    });
     match container.filter(|name| !name.is_empty()) {
         Some(name) => matches!(
             context.containers.state(&name).await,
@@ -248,7 +250,7 @@ async fn has_ended(context: &AgentContext, task_id: &str) -> bool {
         ),
         None => {
             let status = context.reports.last(task_id);
-            let is_starting = status.is_some_and(|it| it.state() == TaskState::Starting);
+            let is_starting = status.is_some_and(|status| status.state() == TaskState::Starting);
             !is_starting && has_no_process(context, task_id)
         }
     }

@@ -125,7 +125,7 @@ fn file_variables(task: &Task, files: &[TaskFile]) -> Result<BTreeMap<String, us
     for variable in variables::of_task(task).map_err(SpecError::Rejected)? {
         let index = files
             .iter()
-            .position(|it| it.path == Path::new(&variable.path));
+            .position(|file| file.path == Path::new(&variable.path));
         let missing = || format!("can't set {}: its file is missing", variable.name);
         let index = index.ok_or_else(|| SpecError::Rejected(missing()))?;
         (variable.check(&files[index].data)).map_err(SpecError::BadVariable)?;
@@ -150,8 +150,8 @@ pub(crate) fn updated_files(
     let expander = Expander::new(task, set, node);
     let spec = expander.container(spec)?;
     let files = build_task_files(task, &spec, set, &expander)?;
-    let secrets = spec.secrets.iter().map(|it| it.secret_id.clone());
-    let configs = spec.configs.iter().map(|it| it.config_id.clone());
+    let secrets = spec.secrets.iter().map(|secret| secret.secret_id.clone());
+    let configs = spec.configs.iter().map(|config| config.config_id.clone());
     let named = files.into_iter().zip(secrets.chain(configs));
     let mut updated = named.map(|(file, name)| NewContent {
         path: file.path,

@@ -88,7 +88,7 @@ impl TaskReads {
         for read in report
             .reads
             .iter()
-            .filter(|it| it.state() == ReadState::Read)
+            .filter(|read| read.state() == ReadState::Read)
         {
             let known = evidence.entry(read.object_id.clone()).or_default();
             known.add(read.version, Access::Read);
@@ -131,7 +131,8 @@ impl TaskReads {
 
     /// Returns true if the task is running with files that aren't watched and may still be unread.
     pub(super) fn lacks_watches(&self, context: &AgentContext, task: &Task) -> bool {
-        let is_read = |id| (self.evidence.get(id)).is_some_and(|it| it.access == Access::Read);
+        let is_read =
+            |id| (self.evidence.get(id)).is_some_and(|evidence| evidence.access == Access::Read);
         context.facts.is_root
             && context.reports.state(task) == TaskState::Running
             && !self.tracker.has_files()
@@ -151,7 +152,7 @@ impl TaskReads {
         }
         if !to.is_settled(task) {
             // The evidence may be about either version of a file.
-            return to.reads.retain(|it| it.state() == ReadState::Read);
+            return to.reads.retain(|read| read.state() == ReadState::Read);
         }
         let variables = variables::of_task(task).unwrap_or_default();
         let access = |id: &str| {
@@ -166,8 +167,10 @@ impl TaskReads {
             Expander::new(task, set, &node).included_objects()
         });
         for PayloadId { id, .. } in objects_of(task) {
-            let templates = included.iter().filter(|it| it.1 == id);
-            let best = templates.map(|it| access(&it.0)).fold(access(id), Ord::max);
+            let templates = included.iter().filter(|template| template.1 == id);
+            let best = templates
+                .map(|template| access(&template.0))
+                .fold(access(id), Ord::max);
             let known = self.evidence.entry(id.to_owned()).or_default();
             known.add(to.version_in_files(task, id), best);
         }

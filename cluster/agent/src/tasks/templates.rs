@@ -132,7 +132,7 @@ impl<'a> Expander<'a> {
                     .included
                     .take()
                     .into_iter()
-                    .map(move |it| (template.clone(), it)),
+                    .map(move |included| (template.clone(), included)),
             )
         };
         objects_of(self.task)

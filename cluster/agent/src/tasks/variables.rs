@@ -24,7 +24,7 @@ pub(crate) fn reject_unusable(context: &AgentContext, set: &AssignedSet) {
     let has_template = |task: &Task| {
         let mut payloads =
             objects_of(task).filter_map(|object| set.payload(object.kind, object.id, &task.id));
-        payloads.any(|it| it.template_driver.is_some())
+        payloads.any(|payload| payload.template_driver.is_some())
     };
     for task in set.tasks.values() {
         if (!task.variables.is_empty() || has_template(task))
@@ -52,7 +52,9 @@ fn check(context: &AgentContext, task: &Task, set: &AssignedSet) -> Result<(), S
         files => files.unwrap_or_default(),
     };
     let checked = variables.iter().try_for_each(|variable| {
-        let file = files.iter().find(|it| it.name == variable.secret.secret_id);
+        let file = files
+            .iter()
+            .find(|content| content.name == variable.secret.secret_id);
         file.map_or(Ok(()), |file| variable.check(&file.data))
     });
     checked.map_err(SpecError::BadVariable)

@@ -149,7 +149,7 @@ impl TaskUpdater {
                 // Most changes to the assignments concern other tasks.
                 if !last_seen
                     .replace(Arc::clone(&task))
-                    .is_some_and(|it| Arc::ptr_eq(&it, &task))
+                    .is_some_and(|other| Arc::ptr_eq(&other, &task))
                 {
                     self.report_reads(&task);
                 }
@@ -456,7 +456,7 @@ pub(crate) async fn task_main_process(
             ..
         } => RunningProcess::open(pid)
             .ok()
-            .map(|it| (it, health_check_millis)),
+            .map(|process| (process, health_check_millis)),
         ContainerState::Stopped => None,
         ContainerState::Paused => {
             let problem = "the container is paused; run `docker unpause` to continue";

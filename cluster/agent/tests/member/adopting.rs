@@ -43,9 +43,9 @@ async fn an_engine_that_has_already_moved_is_taken_without_an_offer() {
         takes_engine: "node".into(),
         ..node_in(IssuanceState::Issued)
     };
-    manager.with(|it| it.node = Some(node));
+    manager.with(|behavior| behavior.node = Some(node));
     let _agent = host.agent(&manager);
-    let first_call = manager.wait_for(|it| it.adoption_calls.first().copied());
+    let first_call = manager.wait_for(|behavior| behavior.adoption_calls.first().copied());
     assert_eq!(first_call.await, "take");
     assert!(!gate.is_engine_moving());
 }

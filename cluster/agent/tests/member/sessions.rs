@@ -88,7 +88,7 @@ async fn an_unreachable_manager_does_not_hide_a_rejection() {
     };
     let mut status = agent.status();
     tokio::select! {
-        hidden = status.wait_for(|it| !is_refused(it)) => panic!("{:?}", hidden.unwrap().session),
+        hidden = status.wait_for(|status| !is_refused(status)) => panic!("{:?}", hidden.unwrap().session),
         done = timeout(Duration::from_secs(60), two_attempts) => done.unwrap(),
     }
     drop(broken);

@@ -154,7 +154,7 @@ impl AssignmentSource for EngineAssignments<'_> {
     fn needed_payloads(&self) -> impl Fn(&PayloadKey) -> bool {
         let tasks = self.assigned.tasks.values();
         let tasks = tasks.filter(|task| config_ids(task.spec()).next().is_some());
-        let copies = tasks.flat_map(|task| self.payloads(task).map(|it| it.key));
+        let copies = tasks.flat_map(|task| self.payloads(task).map(|payload_ref| payload_ref.key));
         let copies: BTreeSet<PayloadKey> = copies.collect();
         move |key| self.assigned.payloads.contains_key(key) || copies.contains(key)
     }

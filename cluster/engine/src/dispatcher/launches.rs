@@ -52,11 +52,11 @@ async fn has_started(context: &GateContext, task: &Task) -> bool {
     // The PID is missing or outdated, or it's from another PID namespace.
     let name = task_name(task);
     let listed = timeout(LIST_TIMEOUT, context.docker.process_names(&name)).await;
-    matches!(listed, Ok(Ok(names)) if names.iter().any(|it| is_program(it.as_bytes())))
+    matches!(listed, Ok(Ok(names)) if names.iter().any(|name| is_program(name.as_bytes())))
 }
 
 fn has_program(pid: u32, depth: usize) -> bool {
-    let has_child = |all: Vec<u32>| all.into_iter().any(|it| has_program(it, depth - 1));
+    let has_child = |all: Vec<u32>| all.into_iter().any(|child| has_program(child, depth - 1));
     fs::read(format!("/proc/{pid}/comm")).is_ok_and(|name| is_program(&name))
         || depth > 0 && children_of(pid).is_ok_and(has_child)
 }

@@ -132,7 +132,7 @@ impl SessionMessages {
             runs_containers(node) && now >= *self.port_deadline.get_or_insert(now + PORT_TIMEOUT);
         let is_busy = |address| {
             TcpListener::bind((address, GOSSIP_PORT))
-                .is_err_and(|it| it.kind() == ErrorKind::AddrInUse)
+                .is_err_and(|error| error.kind() == ErrorKind::AddrInUse)
         };
         // An engine that is being taken over already has the port.
         let must_wait =

@@ -72,13 +72,13 @@ impl Dispatcher {
     }
 
     async fn exit_health(&self, container_id: &str, deadline: Instant) -> ExitHealth {
-        let uptime = self.0.engine_started_at.lock().map(|it| it.elapsed());
-        let started_at = uptime.map(|it| SystemClock.now() - it);
+        let uptime = self.0.engine_started_at.lock().map(|at| at.elapsed());
+        let started_at = uptime.map(|uptime| SystemClock.now() - uptime);
         let inspection = self.0.docker.exit_health(container_id, started_at);
         match timeout_at(deadline, inspection).await {
             Ok(Ok(health)) => health,
             // A restarted engine reports its lost containers before it serves its API.
-            _ if uptime.is_some_and(|it| it < STARTUP_TIME) => ExitHealth::Stopped,
+            _ if uptime.is_some_and(|uptime| uptime < STARTUP_TIME) => ExitHealth::Stopped,
             _ => ExitHealth::Unknown,
         }
     }
@@ -233,7 +233,8 @@ async fn send_session_messages(
         let listen = context.wanted.borrow().address();
         // A new engine tries to open its gossip port only once, when it receives its first keys. Its
         // tasks must wait too, or other engines would never learn about them.
-        if given.is_none() && (from_cluster.node.iter()).any(|it| news.awaits_port(it, listen)) {
+        if given.is_none() && (from_cluster.node.iter()).any(|node| news.awaits_port(node, listen))
+        {
             from_cluster = ClusterUpdates::default();
         }
         if let Some(message) = news.next(&from_cluster, given, listen) {

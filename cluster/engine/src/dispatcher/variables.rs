@@ -24,7 +24,7 @@ pub(crate) fn explain_exit(task: &Task, status: &mut TaskStatus) {
     let check = task.spec().container().healthcheck.as_ref();
     let is_unhealthy =
         status.exit_health() == ExitHealth::Unhealthy || status.err.contains("unhealthy container");
-    if is_unhealthy && check.is_none_or(|it| it.test.is_empty()) {
+    if is_unhealthy && check.is_none_or(|check| check.test.is_empty()) {
         status.err = "unhealthy container; the image's health check doesn't get the variables \
                       from secrets; if the check needs them, copy its command to `healthcheck` in \
                       the stack file, or use `--health-cmd`"
@@ -189,7 +189,7 @@ mod tests {
     #[test]
     fn the_launcher_is_an_init_process_only_on_request() {
         for (init, suffix) in [(None, ""), (Some(false), ""), (Some(true), ",init")] {
-            let container = sent(|it| it.init = init);
+            let container = sent(|container| container.init = init);
             let entry = format!("WAXSEAL_SECRET_ENV=PW=/run/secrets/db{suffix}");
             assert_eq!((container.env, container.init), (vec![entry], Some(true)));
             assert_eq!(container.mounts[0].source, "/exec/launcher/docker-init");
@@ -209,7 +209,7 @@ mod tests {
                 test: test.split_whitespace().map(str::to_owned).collect(),
                 ..HealthConfig::default()
             };
-            let container = sent(|it| it.healthcheck = Some(check));
+            let container = sent(|container| container.healthcheck = Some(check));
             assert_eq!(container.healthcheck.unwrap().test.join(" "), expected);
         }
     }

@@ -123,6 +123,6 @@ async fn other_engine_addresses(context: &GateContext) -> Result<Option<Vec<IpAd
         }
         others => others?.into_inner(),
     };
-    let addresses = others.addresses.iter().filter_map(|it| it.parse().ok());
+    let addresses = others.addresses.iter().filter_map(|addr| addr.parse().ok());
     Ok((!others.is_alone).then(|| addresses.collect()))
 }

@@ -82,7 +82,7 @@ impl Files {
             let path = self.dir.join(temporary);
             self.disk.remove(&path).map_err(failed(&path, "remove"))?;
         }
-        let mut names: Vec<_> = names.iter().filter_map(|it| Name::parse(it)).collect();
+        let mut names: Vec<_> = names.iter().filter_map(|name| Name::parse(name)).collect();
         names.sort_unstable();
         Ok(names)
     }
@@ -116,7 +116,7 @@ impl Files {
         limit: u64,
     ) -> Result<Option<u64>, StoreError> {
         let opened = self.read(name, key, name.first..limit)?;
-        let Some(opened) = opened.filter(|it| !it.excerpt.records.is_empty()) else {
+        let Some(opened) = opened.filter(|segment| !segment.excerpt.records.is_empty()) else {
             return self.remove(name).map(|()| None);
         };
         let path = self.path(name);

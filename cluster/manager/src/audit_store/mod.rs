@@ -101,7 +101,9 @@ impl Index {
     }
 
     fn unwritten(&self) -> impl Iterator<Item = &Excerpt> {
-        self.pieces.values().filter_map(|it| it.unwritten.as_ref())
+        self.pieces
+            .values()
+            .filter_map(|piece| piece.unwritten.as_ref())
     }
 }
 
@@ -170,8 +172,8 @@ impl AuditStore {
         let index = self.index.lock();
         // Only the last pieces are unfinished, and this runs for every log entry.
         let pieces = index.pieces.values().rev();
-        let unwritten = pieces.map_while(|it| it.unwritten.as_ref());
-        unwritten.map(|it| it.lines.len()).sum()
+        let unwritten = pieces.map_while(|piece| piece.unwritten.as_ref());
+        unwritten.map(|excerpt| excerpt.lines.len()).sum()
     }
 
     /// Writes the records that are only in memory. Blocks.
@@ -282,12 +284,14 @@ impl AuditStore {
             }
             let wanted = wanted.start.max(first)..wanted.end.min(piece.readable_end());
             let (name, unwritten) = (piece.name(first), piece.unwritten.clone());
-            let written = unwritten.as_ref().map_or(piece.end, |it| it.records.start);
+            let written = unwritten
+                .as_ref()
+                .map_or(piece.end, |excerpt| excerpt.records.start);
             drop(index);
             let in_file = wanted.start..wanted.end.min(written);
             let read = match &unwritten {
                 Some(it) if in_file.is_empty() => Some(Excerpt::empty(it.start.clone(), &wanted)),
-                _ => (files.read(name, &key, in_file.clone())?).map(|it| it.excerpt),
+                _ => (files.read(name, &key, in_file.clone())?).map(|segment| segment.excerpt),
             };
             let damaged_at = match read {
                 Some(mut excerpt) if excerpt.records.end >= in_file.end => {

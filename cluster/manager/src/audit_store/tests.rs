@@ -104,7 +104,7 @@ fn records(store: &AuditStore, seq: u64, wanted: Range<u64>) -> Excerpt {
 
 fn paths(disk: &DangerSimDisk) -> Vec<PathBuf> {
     let names = disk.list(Path::new(DIR)).unwrap();
-    names.iter().map(|it| Path::new(DIR).join(it)).collect()
+    names.iter().map(|name| Path::new(DIR).join(name)).collect()
 }
 
 #[test]
@@ -189,7 +189,7 @@ fn damaged_and_deleted_files_are_fetched_again() {
         (files.last().unwrap(), 30),
     ] {
         let mut content = disk.content(path).unwrap();
-        assert!(!content.windows(6).any(|it| it == b"marker"));
+        assert!(!content.windows(6).any(|window| window == b"marker"));
         content[offset] ^= 1;
         disk.tamper(path, content);
     }

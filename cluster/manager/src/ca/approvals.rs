@@ -51,7 +51,7 @@ pub(super) async fn await_approval_as(
     let is_recent = |known: &PendingReturn| {
         let is_same = (&known.public_key_digest, &known.addr, &known.reason)
             == (&pending.public_key_digest, &pending.addr, &pending.reason);
-        let age = now.seconds - known.asked_at.map_or(0, |it| it.seconds);
+        let age = now.seconds - known.asked_at.map_or(0, |at| at.seconds);
         // The same node may also be trying without its token, which must not relax the approval.
         let is_relaxed = known.is_unverified
             && !is_unverified
@@ -59,7 +59,9 @@ pub(super) async fn await_approval_as(
         is_relaxed || (0..if is_same { REFRESH_SECS } else { REPLACE_SECS }).contains(&age)
     };
     let is_known = core.read(|state| {
-        let known = state.node(node_id).and_then(|it| pending_rejoin(it, &now));
+        let known = state
+            .node(node_id)
+            .and_then(|node| pending_rejoin(node, &now));
         known.is_some_and(is_recent)
     });
     if !is_known {

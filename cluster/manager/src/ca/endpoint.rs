@@ -130,17 +130,18 @@ pub(super) async fn probe(tls: &Arc<ClientConfig>, url: &str) -> SignerProbe {
         Ok(Err(error)) => (error, false),
         Err(_) => return SignerProbe::Unreachable(timeout_message()),
     };
-    SignerProbe::Untrusted(match error.get_ref().and_then(|it| it.downcast_ref()) {
-        Some(TlsError::AlertReceived(_)) if is_connected => return SignerProbe::RejectsClient,
-        Some(TlsError::InvalidCertificate(
-            CertificateError::UnknownIssuer | CertificateError::BadSignature,
-        )) => "its certificate wasn't issued by the root that it signs with".to_owned(),
-        Some(TlsError::InvalidCertificate(error)) => {
-            describe_unsupported(error).map_or_else(|| peer_text(&error.to_string()), str::to_owned)
-        }
-        _ if is_connected => return SignerProbe::Reachable,
-        _ => return SignerProbe::Unreachable(peer_text(&error.to_string())),
-    })
+    SignerProbe::Untrusted(
+        match error.get_ref().and_then(|error| error.downcast_ref()) {
+            Some(TlsError::AlertReceived(_)) if is_connected => return SignerProbe::RejectsClient,
+            Some(TlsError::InvalidCertificate(
+                CertificateError::UnknownIssuer | CertificateError::BadSignature,
+            )) => "its certificate wasn't issued by the root that it signs with".to_owned(),
+            Some(TlsError::InvalidCertificate(error)) => describe_unsupported(error)
+                .map_or_else(|| peer_text(&error.to_string()), str::to_owned),
+            _ if is_connected => return SignerProbe::Reachable,
+            _ => return SignerProbe::Unreachable(peer_text(&error.to_string())),
+        },
+    )
 }
 
 /// Sends one `POST` request and returns the response's status and body.

@@ -162,7 +162,7 @@ impl ExternalSigner {
         for url in &self.urls {
             let response = post(&self.tls, url, body.clone()).await;
             let taken = response.and_then(|(status, body)| {
-                let pem = read_response(status, &body).map_err(|it| without_echo(it, url))?;
+                let pem = read_response(status, &body).map_err(|error| without_echo(error, url))?;
                 Ok(accept(&pem)?)
             });
             match taken {

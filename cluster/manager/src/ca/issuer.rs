@@ -160,7 +160,7 @@ fn intermediates(root: &RootCa, past: &[PastRoot], ca: SigningCa<'_>) -> Vec<Int
     if root
         .root_rotation
         .as_ref()
-        .is_some_and(|it| it.is_announced())
+        .is_some_and(|rotation| rotation.is_announced())
     {
         return Vec::new();
     }
@@ -174,7 +174,7 @@ fn intermediates(root: &RootCa, past: &[PastRoot], ca: SigningCa<'_>) -> Vec<Int
         let retired_at = past.retired_at.as_ref().and_then(date_time)?;
         let is_usable = !past.cross_signed.is_empty() && !past.compromised;
         let validity = CaValidity::all_from_pem(CaKind::Root, &past.cross_signed);
-        let ends = validity.iter().map(|it| it.not_after);
+        let ends = validity.iter().map(|ca| ca.not_after);
         is_usable.then(|| Intermediate {
             pem: text(&past.cross_signed),
             until: Some(ends.fold(retired_at + CROSS_SIGNED_PERIOD, Ord::min)),

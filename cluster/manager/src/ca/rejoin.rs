@@ -184,7 +184,7 @@ impl Ca {
     fn sign_latest_trust(&self) -> Result<SignedTrust, Status> {
         let signed = self.core.read(|state| {
             let cluster = state.cluster();
-            let cluster = cluster.filter(|it| it.feature_level >= REVOCATION_LEVEL)?;
+            let cluster = cluster.filter(|cluster| cluster.feature_level >= REVOCATION_LEVEL)?;
             let last = cluster.trust_history.as_ref()?.links.last()?;
             let after = last.number.saturating_sub(1);
             history::sign(state, &[], None, after, self.core.clock.now())
@@ -287,7 +287,7 @@ impl Ca {
             // A worker that is waiting with a token keeps trying without one, too.
             ReclaimDecision::Refuse(ReclaimRefusal::PossibleClone { node_id, .. })
                 if self.core.read(|state| {
-                    (state.node(&node_id)).is_some_and(|it| it.certificate.is_none())
+                    (state.node(&node_id)).is_some_and(|node| node.certificate.is_none())
                 }) =>
             {
                 Err(Halt::Status(waxseal_wire::unknown_node_status(&node_id)))
@@ -395,7 +395,9 @@ impl ReclaimTable for RejoinNodeTable<'_> {
             && self
                 .state
                 .certificates_of(&certificate.node_id)
-                .all(|it| it.revoked.is_none() && (it.used_at == 0 || it.not_before <= start))
+                .all(|record| {
+                    record.revoked.is_none() && (record.used_at == 0 || record.not_before <= start)
+                })
     }
 
     fn has_record(&self, serial: &Serial) -> bool {

@@ -29,7 +29,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// # Errors
 /// Returns `FailedPrecondition` if a worker has had a session.
 pub(super) async fn withdraw(core: Arc<Core>, identity: NodeIdentity) -> Result<(), Status> {
-    let node = core.read(|state| state.node(&identity.node_id).map(|it| Node::clone(it)));
+    let node = core.read(|state| state.node(&identity.node_id).map(|node| Node::clone(node)));
     let mut node = node.ok_or_else(|| waxseal_wire::unknown_node_status(&identity.node_id))?;
     if node.role() == NodeRole::Manager {
         node = demote(&core, &node).await?;

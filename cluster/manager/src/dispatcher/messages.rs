@@ -271,9 +271,9 @@ fn session_message(
             issuers: bytes(rules.only.unwrap_or_default()),
             refused_issuers: bytes(rules.refused),
             issuer_rules: true,
-            checkpoint: history::checkpoint(cluster).map(|it| TrustLink {
-                number: it.number,
-                public_key: it.key,
+            checkpoint: history::checkpoint(cluster).map(|checkpoint| TrustLink {
+                number: checkpoint.number,
+                public_key: checkpoint.key,
                 signature: Vec::new(),
             }),
             trust_floor: floor::published(state),

@@ -324,7 +324,7 @@ impl dispatcher_server::Dispatcher for Dispatcher {
         // Read this before the state, so that a report that is applied in between isn't missed.
         let unsettled = session.reports.unsettled_tasks();
         let reports = self.core.read(|state| {
-            let updates = updates.map(|it| state.versions().adapt_report(it));
+            let updates = updates.map(|report| state.versions().adapt_report(report));
             reports::changed_reports(state, &node_id, &unsettled, updates)
         });
         if reports.is_empty() {

@@ -317,9 +317,11 @@ impl Sessions {
             assignments: Mutex::default(),
             ended: self.stopped.child_token(),
             // Share the queue so that the previous session's reports can't overwrite newer ones.
-            reports: before.map(|it| it.reports.clone()).unwrap_or_default(),
+            reports: before
+                .map(|session| session.reports.clone())
+                .unwrap_or_default(),
             clock: SessionClock::default(),
-            health: Mutex::new(before.and_then(|it| it.health.lock().clone())),
+            health: Mutex::new(before.and_then(|session| session.health.lock().clone())),
             is_new_process: shown_id.is_empty(),
             keys: UnconfirmedKeys::default(),
             recorded: AtomicBool::new(false),

@@ -111,12 +111,12 @@ impl ResourceAllocator {
                 let current = state
                     .replaced_attachments(&op)
                     .first()
-                    .map(|it| it.id.clone());
+                    .map(|task| task.id.clone());
                 (
                     current,
                     state
                         .cluster()
-                        .is_some_and(|it| it.feature_level >= TRUST_LEVEL),
+                        .is_some_and(|cluster| cluster.feature_level >= TRUST_LEVEL),
                 )
             });
             if current.is_some() {

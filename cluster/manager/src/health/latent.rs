@@ -104,7 +104,7 @@ async fn watch_links(core: &Core, raft: &Replica, faults: &LatentFaults) {
 /// Returns a manager's name if the leader can reach that manager.
 fn reachable_name(core: &Core, node_id: &str) -> Option<String> {
     core.read(|state| {
-        Some(name_or_id(state.node(node_id).filter(|it| is_reachable(it))?).to_owned())
+        Some(name_or_id(state.node(node_id).filter(|node| is_reachable(node))?).to_owned())
     })
 }
 

@@ -195,7 +195,7 @@ impl Replica {
             return BTreeSet::new();
         }
         let members = self.members();
-        let member = |raft_id: RaftId| members.iter().find(|it| it.raft_id == raft_id);
+        let member = |raft_id: RaftId| members.iter().find(|member| member.raft_id == raft_id);
         let name = |raft_id: RaftId| {
             let member = member(raft_id)?;
             let name = core.read(|state| {

@@ -71,7 +71,7 @@ fn unused_certificate(
     let is_unrecorded = (state.cluster()?.history_gap.is_some() || node.return_approval.is_some())
         && session
             .certificate
-            .is_some_and(|it| state.certificate(&it).is_none());
+            .is_some_and(|serial| state.certificate(&serial).is_none());
     let newest = if is_unrecorded && issuance_state(node) == IssuanceState::Issued {
         Arc::clone(state.certificate(&node.certificate.as_ref()?.serial)?)
     } else {

@@ -162,7 +162,7 @@ impl machines_server::Machines for Machines {
         if self
             .sessions
             .for_node(node_id)
-            .is_some_and(|it| it.is_alive())
+            .is_some_and(|session| session.is_alive())
         {
             return Ok(Response::new(FenceResponse::default()));
         }
@@ -170,7 +170,7 @@ impl machines_server::Machines for Machines {
             // A node that has created its own cluster ignores this cluster's instructions.
             state
                 .cluster()
-                .filter(|it| it.incarnation >= *incarnation)?;
+                .filter(|cluster| cluster.incarnation >= *incarnation)?;
             let list = |fence: &mut Fence, now| fence.list(state, (node_id, caller), task_ids, now);
             self.sessions.with_fence(list)
         });

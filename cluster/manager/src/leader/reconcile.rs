@@ -69,7 +69,9 @@ impl LeaderLoop for Reconciler {
             // No task can use an object that was just created.
             Change::Secret { old, .. } => old.is_some(),
             Change::Config { old, .. } => old.is_some(),
-            Change::Certificate { new, .. } => new.as_ref().is_some_and(|it| it.revoked.is_some()),
+            Change::Certificate { new, .. } => {
+                new.as_ref().is_some_and(|record| record.revoked.is_some())
+            }
             Change::Erasure => false,
         }
     }

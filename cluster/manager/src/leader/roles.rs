@@ -131,7 +131,7 @@ impl Roles {
         if let Some(RoleStep::RemoveMember { raft_id }) = steps.last()
             && members
                 .iter()
-                .any(|it| it.raft_id == *raft_id && it.voter && it.reachable)
+                .any(|member| member.raft_id == *raft_id && member.voter && member.reachable)
         {
             confirmed.entry(*raft_id).or_insert(0);
         }
@@ -142,7 +142,9 @@ impl Roles {
                     .must_wait(*raft_id, &confirmed, Instant::now()) =>
             {
                 // No member can take over yet, but the other steps are still due.
-                members.iter_mut().for_each(|it| it.writable = false);
+                members
+                    .iter_mut()
+                    .for_each(|member| member.writable = false);
                 plan(&members)
             }
             _ => steps,

@@ -77,7 +77,7 @@ impl LeaderLoop for Rotation {
             return Ok(MAX_INTERVAL);
         };
         let rotation = cluster.rotation();
-        if rotation.is_some_and(|it| plan.has_quorum || !it.compromised)
+        if rotation.is_some_and(|rotation| plan.has_quorum || !rotation.compromised)
             && cluster.trust_history.is_some()
             && SigningCa::current(&cluster).has_expired(now)
             && self.core.leader_client.time().is_confirmed()

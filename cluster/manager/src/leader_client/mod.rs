@@ -150,8 +150,8 @@ impl LeaderClient {
 
     /// Returns the managers in the latest membership, sorted by node ID.
     pub(crate) fn managers(&self) -> Vec<Member> {
-        let membership = self.replica.as_ref().map(|it| it.membership());
-        let nodes = membership.iter().flat_map(|it| it.nodes());
+        let membership = self.replica.as_ref().map(|replica| replica.membership());
+        let nodes = membership.iter().flat_map(|membership| membership.nodes());
         let mut members: Vec<_> = nodes.map(|(_, member)| member.clone()).collect();
         members.sort_by(|a, b| a.node_id.cmp(&b.node_id));
         members

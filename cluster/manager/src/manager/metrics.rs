@@ -60,10 +60,10 @@ impl Measured {
             sessions: slot.leading().map(|leading| leading.sessions.count()),
             earliest_identity_expiration: slot
                 .leading()
-                .and_then(|it| it.identities.earliest_expiration()),
+                .and_then(|leader| leader.identities.earliest_expiration()),
             sources: slot
                 .leading()
-                .map(|it| it.refresher.health())
+                .map(|leader| leader.refresher.health())
                 .unwrap_or_default(),
             syncs: replica.log.syncs(),
             timings: Arc::clone(&core.timings),

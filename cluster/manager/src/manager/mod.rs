@@ -123,7 +123,9 @@ impl Manager {
     /// manager last became the leader. The list is empty if it isn't the leader.
     pub fn failing_loops(&self) -> Vec<crate::FailingLoop> {
         let leading = self.slot.leading();
-        leading.map(|it| it.failing_loops()).unwrap_or_default()
+        leading
+            .map(|leader| leader.failing_loops())
+            .unwrap_or_default()
     }
 
     /// Issues a certificate for this manager's own node. Returns `None` if it isn't the leader.

@@ -351,7 +351,7 @@ async fn open_replica(
         .await
         .map_err(|_| StoreError::Stopped)??;
     let unrecorded = opened.recovery.unrecorded;
-    let unrecorded = unrecorded.map(|it| Cause::try_from(it).unwrap_or(Cause::Copy));
+    let unrecorded = unrecorded.map(|cause| Cause::try_from(cause).unwrap_or(Cause::Copy));
     if let Some(index) = opened.recovery.cut_after {
         tracing::warn!(
             index,

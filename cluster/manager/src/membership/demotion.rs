@@ -47,9 +47,11 @@ impl Replica {
             let response = channel.raft().probe(request).await.ok()?;
             Some((raft_id, response.into_inner().audit_gap_end))
         };
-        let voters = members.iter().filter(|it| it.voter && it.reachable);
+        let voters = members
+            .iter()
+            .filter(|member| member.voter && member.reachable);
         let calls: Vec<_> = voters
-            .map(|it| timeout(CONFIRM_TIMEOUT, confirm(it.raft_id)))
+            .map(|member| timeout(CONFIRM_TIMEOUT, confirm(member.raft_id)))
             .collect();
         join_all(calls)
             .await
@@ -106,9 +108,9 @@ impl Replica {
         };
         let waiting = self.members().into_iter().filter(is_waiting);
         waiting
-            .map(|it| ManagerProblem::DemotionWaiting {
-                node_id: it.node_id.clone(),
-                text: self.describe_demotion(core, &it.node_id),
+            .map(|member| ManagerProblem::DemotionWaiting {
+                node_id: member.node_id.clone(),
+                text: self.describe_demotion(core, &member.node_id),
             })
             .collect()
     }
@@ -118,7 +120,7 @@ impl Replica {
         let name = core.read(|state| {
             state
                 .node(node_id)
-                .map_or(node_id, |it| name_or_id(it))
+                .map_or(node_id, |node| name_or_id(node))
                 .to_owned()
         });
         if *self.leader.borrow() == Leader::None {
@@ -130,10 +132,10 @@ impl Replica {
         let (members, conditions) = (self.members(), self.conditions.all());
         let remaining = members
             .iter()
-            .filter(|it| it.voter && it.node_id != node_id);
+            .filter(|member| member.voter && member.node_id != node_id);
         let problems: Vec<_> = core.read(|state| {
             remaining
-                .filter_map(|it| problem(state, it, &conditions))
+                .filter_map(|member| problem(state, member, &conditions))
                 .collect()
         });
         let (reason, fix) = if problems.is_empty() {

@@ -82,10 +82,10 @@ impl Replica {
                 let others = self
                     .members()
                     .into_iter()
-                    .filter(|it| it.node_id != self.me.node_id);
+                    .filter(|member| member.node_id != self.me.node_id);
                 let learned = others
-                    .map(|it| it.addr)
-                    .filter(|it| !cluster.remotes.contains(it));
+                    .map(|member| member.addr)
+                    .filter(|addr| !cluster.remotes.contains(addr));
                 queue.extend(cluster.remotes.iter().cloned().chain(learned));
             }
             let Some(remote) = queue.pop_front() else {
@@ -271,12 +271,12 @@ impl Replica {
             let members = self
                 .members()
                 .into_iter()
-                .map(|it| (it.raft_id, it.node_id));
+                .map(|member| (member.raft_id, member.node_id));
             let newer = self
                 .trust
                 .newer_managers()
                 .into_iter()
-                .map(|it| (it.voter_id, it.node_id));
+                .map(|manager| (manager.voter_id, manager.node_id));
             let member = newer
                 .chain(members)
                 .find(|(_, id)| Some(id) == node_id.as_ref() && *id != self.me.node_id);

@@ -34,7 +34,7 @@ impl Dialer for ManagerDialer {
             let channel = dialed.map_err(|error| PeerError::Dial(Arc::new(error)))?;
             let server = channel.server();
             let node_id = server.map_or("", |server| &server.node_id);
-            if server.is_none_or(|it| it.role != Role::Manager)
+            if server.is_none_or(|identity| identity.role != Role::Manager)
                 || expected.is_some_and(|id| id != node_id)
             {
                 let text = format!("a different node responded at {addr} ({node_id})");
@@ -67,6 +67,6 @@ impl Dialer for ManagerDialer {
 
     fn credentials_id(&self) -> Vec<u8> {
         let identity = self.tls.identity();
-        identity.map_or_else(Vec::new, |it| it.serial.as_bytes().to_vec())
+        identity.map_or_else(Vec::new, |identity| identity.serial.as_bytes().to_vec())
     }
 }

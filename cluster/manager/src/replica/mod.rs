@@ -43,10 +43,12 @@ impl Replica {
     /// Returns the voters that another manager has reported, if its state is newer than this one's.
     pub(crate) fn newer_voters(&self) -> BTreeMap<RaftId, Member> {
         let managers = self.trust.newer_managers().into_iter();
-        let voters = managers.filter(|it| it.voter_id != 0).map(|it| {
-            let (node_id, addr) = (it.node_id, it.addr);
-            (it.voter_id, Member { node_id, addr })
-        });
+        let voters = managers
+            .filter(|manager| manager.voter_id != 0)
+            .map(|manager| {
+                let (node_id, addr) = (manager.node_id, manager.addr);
+                (manager.voter_id, Member { node_id, addr })
+            });
         voters.collect()
     }
 }

@@ -89,7 +89,7 @@ pub(crate) fn repeats_create(state: &State, removals: &RecentRemovals, op: &Op) 
         Op::CreateSecret(create) => create.secret.as_ref().is_some_and(|it| is_repeated(&it.id)),
         Op::CreateConfig(create) => create.config.as_ref().is_some_and(|it| is_repeated(&it.id)),
         Op::CreateService(create) => {
-            (create.service.as_ref()).is_some_and(|it| is_repeated(&it.id))
+            (create.service.as_ref()).is_some_and(|service| is_repeated(&service.id))
         }
         _ => false,
     }

@@ -192,7 +192,7 @@ impl Runner {
 
     /// Wakes every loop, because changes were missed.
     pub(crate) fn wake_all(&self) {
-        self.loops.iter().for_each(|it| it.due.notify_one());
+        self.loops.iter().for_each(|state| state.due.notify_one());
     }
 
     pub(crate) fn failing_loops(&self) -> Vec<FailingLoop> {
@@ -204,7 +204,7 @@ impl Runner {
             })
         });
         failing
-            .filter(|it| it.failing_for >= PERSISTENT_AFTER)
+            .filter(|failing_loop| failing_loop.failing_for >= PERSISTENT_AFTER)
             .collect()
     }
 }
@@ -248,7 +248,7 @@ async fn run<L: LeaderLoop>(mut control_loop: L, state: Arc<LoopState>) {
 impl LoopState {
     fn record_success(&self) {
         let failure = self.failure.lock().take();
-        if failure.is_some_and(|it| it.since.elapsed() >= PERSISTENT_AFTER) {
+        if failure.is_some_and(|failure| failure.since.elapsed() >= PERSISTENT_AFTER) {
             tracing::info!("the leader is {} again", self.name);
         }
     }

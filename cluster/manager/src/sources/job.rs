@@ -61,10 +61,12 @@ pub(super) fn prepare(state: &State, job: &Job) -> (Vec<Arc<Secret>>, Option<Fet
     if let Some(fetch) = &mut fetch {
         fetch.accepts_older = job.accepts_older;
         // A field that no task uses must not hold back the others.
-        if secrets.iter().any(|it| state.has_readers(&it.id)) {
-            let used = secrets.iter().filter(|it| state.has_readers(&it.id));
+        if secrets.iter().any(|secret| state.has_readers(&secret.id)) {
+            let used = secrets
+                .iter()
+                .filter(|secret| state.has_readers(&secret.id));
             fetch.known = used
-                .filter_map(|it| it.origin.as_ref()?.revision.clone())
+                .filter_map(|secret| secret.origin.as_ref()?.revision.clone())
                 .collect();
         }
     }
@@ -84,7 +86,7 @@ pub(super) fn compare(
     let changed = read().filter(|(secret, value)| {
         value
             .as_ref()
-            .is_ok_and(|it| state.compare_value(&secret.id, &it.data) == Comparison::New)
+            .is_ok_and(|value| state.compare_value(&secret.id, &value.data) == Comparison::New)
     });
     let changed: Vec<&Secret> = changed.map(|(secret, _)| &**secret).collect();
     if job.is_scheduled
@@ -120,7 +122,7 @@ pub(super) fn compare(
             let revision = secret
                 .origin
                 .as_ref()
-                .and_then(|it| state.revision_to_record(it, value.revision.as_ref()));
+                .and_then(|origin| state.revision_to_record(origin, value.revision.as_ref()));
             if outcome.is_none() || revision.is_some() {
                 let change = state.supply(secret, value, is_forced);
                 op.changes
@@ -131,7 +133,7 @@ pub(super) fn compare(
         if let Some(outcome) = outcome.transpose() {
             let history = state
                 .secret(&secret.id)
-                .and_then(|it| it.history.as_deref());
+                .and_then(|secret| secret.history.as_deref());
             settled.push((
                 secret.id.clone(),
                 outcome.map(|outcome| (outcome, present_version(history))),
@@ -152,11 +154,11 @@ pub(super) fn compare(
             )
         };
         op.changes
-            .retain(|it| settled.iter().all(|(id, _)| *id != it.object_id));
+            .retain(|change| settled.iter().all(|(id, _)| *id != change.object_id));
         settled.extend(
             op.changes
                 .drain(..)
-                .map(|it| (it.object_id, Err(held.clone()))),
+                .map(|change| (change.object_id, Err(held.clone()))),
         );
     }
     (op, settled)
@@ -173,7 +175,7 @@ fn outpaces_trials(secret: &Secret, now: OffsetDateTime) -> bool {
     current.number == history.present
         && [previous, current]
             .iter()
-            .all(|it| !it.trials.is_empty() && it.problem.is_empty())
+            .all(|version| !version.trials.is_empty() && version.problem.is_empty())
         && created_at.is_some_and(|at| (now - at).abs() < MAX_TRIAL_WAIT)
 }
 

@@ -24,7 +24,8 @@ pub(super) async fn read_until_stable<F: Future<Output = Result<Vec<Value>, Fetc
     let started = Instant::now();
     let mut last = read(Vec::new()).await?;
     let mut fields = last.iter().enumerate();
-    if last.len() < 2 || fields.all(|(index, it)| data(it).is_none_or(|it| is_unchanged(index, it)))
+    if last.len() < 2
+        || fields.all(|(index, it)| data(it).is_none_or(|data| is_unchanged(index, data)))
     {
         return Ok(Values::new(last, None));
     }
@@ -51,7 +52,7 @@ pub(super) async fn read_until_stable<F: Future<Output = Result<Vec<Value>, Fetc
     }
     if differs == always_differs {
         Ok(Values {
-            may_be_mismatched: differs.iter().filter(|it| **it).count() > 1,
+            may_be_mismatched: differs.iter().filter(|differs| **differs).count() > 1,
             ..Values::new(last, None)
         })
     } else {
@@ -62,7 +63,7 @@ pub(super) async fn read_until_stable<F: Future<Output = Result<Vec<Value>, Fetc
 }
 
 fn data(value: &Value) -> Option<&[u8]> {
-    value.as_ref().ok().map(|it| it.data.as_slice())
+    value.as_ref().ok().map(|value| value.data.as_slice())
 }
 
 #[cfg(test)]
@@ -85,7 +86,12 @@ mod tests {
         };
         let values = read_until_stable(pass, |_, data| data == [0]).await.ok();
         (
-            values.map(|all| all.values.iter().map(|it| data(it).unwrap()[0]).collect()),
+            values.map(|all| {
+                all.values
+                    .iter()
+                    .map(|value| data(value).unwrap()[0])
+                    .collect()
+            }),
             reads,
         )
     }
@@ -101,7 +107,10 @@ mod tests {
                     })
                     .await;
                     assert!(values.is_some() || has_fresh_field, "{first} {second}");
-                    assert!(values.is_none_or(|it| it[0] == it[1]), "{first} {second}");
+                    assert!(
+                        values.is_none_or(|data| data[0] == data[1]),
+                        "{first} {second}"
+                    );
                 }
             }
         }
@@ -115,7 +124,7 @@ mod tests {
                 passes += 1;
                 let fields = (0..3).map(|field| if field < fresh { passes } else { 0 });
                 ready(Ok(fields
-                    .map(|it| Ok(Zeroizing::new(vec![it]).into()))
+                    .map(|byte| Ok(Zeroizing::new(vec![byte]).into()))
                     .collect()))
             };
             let read = read_until_stable(pass, |_, _| false).await.unwrap();

@@ -60,7 +60,7 @@ impl Refresher {
         stores: Arc<Stores>,
         stopped: CancellationToken,
     ) -> Refresher {
-        let logged = core.read(|state| state.last_time().map_or(0, |it| it.seconds));
+        let logged = core.read(|state| state.last_time().map_or(0, |at| at.seconds));
         Refresher {
             clock: Mutex::new(ClockGuard::new(logged, Instant::now())),
             core,
@@ -90,7 +90,7 @@ impl Refresher {
             let groups = groups.filter(|(group, _)| wanted.contains(group));
             let jobs = groups.map(|(group, members)| Job {
                 group,
-                ids: members.iter().map(|it| it.id.clone()).collect(),
+                ids: members.iter().map(|secret| secret.id.clone()).collect(),
                 forced: if request.force {
                     ids.clone()
                 } else {
@@ -177,21 +177,21 @@ impl Refresher {
         let is_refreshed = |id: &str| {
             state
                 .secret(id)
-                .is_some_and(|it| state.group_of(it).is_some())
+                .is_some_and(|secret| state.group_of(secret).is_some())
         };
         self.reports.lock().retain(|id, _| is_refreshed(id));
         let groups = state.refresh_groups().into_iter().map(|(group, members)| {
             let source = state.source(&group.driver);
             let members = members.iter().map(|secret| {
-                let sourced = secret.origin.as_ref().and_then(|it| it.sourced());
-                let field = sourced.map(|it| it.field.clone()).unwrap_or_default();
+                let sourced = secret.origin.as_ref().and_then(|origin| origin.sourced());
+                let field = sourced.map(|value| value.field.clone()).unwrap_or_default();
                 (secret.id.clone(), field)
             });
             let settings = Settings {
-                interval: source.map_or(ROTATION_CHECK_INTERVAL, |it| {
-                    Duration::from_secs(it.refresh_secs)
+                interval: source.map_or(ROTATION_CHECK_INTERVAL, |source| {
+                    Duration::from_secs(source.refresh_secs)
                 }),
-                source_version: source.map_or(0, |it| version_of(it.meta.as_ref())),
+                source_version: source.map_or(0, |source| version_of(source.meta.as_ref())),
                 members: members.collect(),
             };
             (group, settings)
@@ -216,7 +216,7 @@ impl Refresher {
         });
         let errors = || results.iter().filter_map(|(_, it)| it.as_ref().err());
         ending.failed = errors().next().is_some();
-        ending.is_unavailable = errors().any(|it| it.is_unavailable);
+        ending.is_unavailable = errors().any(|error| error.is_unavailable);
         let reports = results.into_iter().map(|(id, result)| {
             let report = self.record(job, &id, result, ending);
             (id, report)
@@ -246,8 +246,9 @@ impl Refresher {
                     .values
                     .iter()
                     .flatten()
-                    .find(|it| it.invalidates_earlier);
-                ending.rotated_at = password.and_then(|it| Some(it.revision.as_ref()?.written_at));
+                    .find(|value| value.invalidates_earlier);
+                ending.rotated_at =
+                    password.and_then(|value| Some(value.revision.as_ref()?.written_at));
                 ending.may_be_mismatched = read.may_be_mismatched;
                 read.values
             }
@@ -272,8 +273,8 @@ impl Refresher {
             if results.iter().any(|(settled, _)| *settled == id) {
                 continue;
             }
-            let before = secrets.iter().find(|it| it.id == id);
-            let before = before.map(|it| present_version(it.history.as_deref()));
+            let before = secrets.iter().find(|secret| secret.id == id);
+            let before = before.map(|secret| present_version(secret.history.as_deref()));
             let result = versions.as_ref().map_err(Clone::clone).map(|versions| {
                 match versions.get(position).copied().unwrap_or_default() {
                     version if Some(version) == before => (Outcome::Unchanged, version),
@@ -296,15 +297,17 @@ impl Refresher {
 
     /// Returns a new value for a generated secret, or no values if its rotation isn't due.
     fn generate_if_due(&self, secret: Option<&Arc<Secret>>) -> Values {
-        let due = secret.and_then(|it| self.core.read(|state| state.next_rotation(it)));
+        let due = secret.and_then(|secret| self.core.read(|state| state.next_rotation(secret)));
         let left = due.zip(self.trusted_time()).map(|(due, now)| due - now);
-        let settings = secret.and_then(|it| it.origin.as_ref()?.generated());
+        let settings = secret.and_then(|secret| secret.origin.as_ref()?.generated());
         let settings = settings.filter(|_| left.is_some_and(|left| left <= 0));
-        let value = settings.map(|it| {
-            let value = it.generate(getrandom::fill).map(StoredValue::from);
+        let value = settings.map(|generated_value| {
+            let value = generated_value
+                .generate(getrandom::fill)
+                .map(StoredValue::from);
             value.map_err(|cause| error(&format!("failed to get random bytes: {cause}")))
         });
-        let left = left.and_then(|left| u64::try_from(left).ok().filter(|it| *it > 0));
+        let left = left.and_then(|left| u64::try_from(left).ok().filter(|left| *left > 0));
         Values::new(Vec::from_iter(value), left.map(Duration::from_secs))
     }
 
@@ -369,8 +372,8 @@ impl LeaderLoop for Eraser {
         };
         let expired: Vec<_> = self.0.core.read(|state| {
             let values = state.retained_values().filter(|_| !is_frozen(state));
-            let expired = values.filter(|it| it.until <= now);
-            expired.map(|it| it.name.to_owned()).collect()
+            let expired = values.filter(|retained| retained.until <= now);
+            expired.map(|retained| retained.name.to_owned()).collect()
         });
         for name in expired {
             let op = Op::PurgeSecret(PurgeSecret {

@@ -225,7 +225,7 @@ mod tests {
         let runs = (0..).filter(|second| {
             let now = start + Duration::from_secs(*second);
             let started = start_all(&mut schedule, now);
-            (started.iter()).for_each(|it| schedule.finish(it, ending, 0.0, now));
+            (started.iter()).for_each(|group| schedule.finish(group, ending, 0.0, now));
             !started.is_empty()
         });
         let runs: Vec<u64> = runs.take(count + 1).collect();

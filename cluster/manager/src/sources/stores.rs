@@ -118,7 +118,9 @@ impl Stores {
             let is_unchanged = |index: usize, data: &[u8]| {
                 core.read(|state| {
                     let secret = state.secret_named(&fetch.members[index].name);
-                    secret.is_some_and(|it| state.compare_value(&it.id, data) != Comparison::New)
+                    secret.is_some_and(|secret| {
+                        state.compare_value(&secret.id, data) != Comparison::New
+                    })
                 })
             };
             return read_until_stable(|errors| self.run_program(core, fetch, errors), is_unchanged)
@@ -134,15 +136,15 @@ impl Stores {
             format!("{namespace}/{mount}")
         });
         let revision_of = |fields: &Fields| {
-            fields.revision().map(|it| StoreRevision {
-                version: it.version,
-                written_at: it.written_at,
+            fields.revision().map(|revision| StoreRevision {
+                version: revision.version,
+                written_at: revision.written_at,
                 mount: mount.clone(),
                 ..StoreRevision::default()
             })
         };
         let precedes = |fields: &Fields, known: &StoreRevision| {
-            revision_of(fields).is_some_and(|it| it.precedes(known))
+            revision_of(fields).is_some_and(|revision| revision.precedes(known))
         };
         let is_older = |fields: &Fields| fetch.known.iter().any(|it| precedes(fields, it));
         let mut newest = vault.read(&fetch.reference, &fetch.subject, &sign).await?;
@@ -156,7 +158,7 @@ impl Stores {
                 *client.comparisons_resume_at.lock() = Some(Instant::now() + COMPARISON_PAUSE);
             }
             for other in others {
-                if revision_of(&other).is_some_and(|it| precedes(&newest, &it)) {
+                if revision_of(&other).is_some_and(|revision| precedes(&newest, &revision)) {
                     vault.prefer_server_of(&other);
                     newest = other;
                 }
@@ -165,9 +167,9 @@ impl Stores {
         if is_older(&newest) && !fetch.accepts_older {
             return Err(error(OLDER_VALUE));
         }
-        let values = fetch.members.iter().map(|it| {
+        let values = fetch.members.iter().map(|member| {
             Ok(StoredValue {
-                data: newest.value(&it.field)?,
+                data: newest.value(&member.field)?,
                 revision: revision_of(&newest),
                 invalidates_earlier: newest.invalidates_earlier(),
             })
@@ -207,7 +209,7 @@ impl Stores {
                 core.read(|state| {
                     state
                         .secret_named(&member.name)
-                        .is_some_and(|it| state.has_readers(&it.id))
+                        .is_some_and(|secret| state.has_readers(&secret.id))
                 })
             };
             match value {

@@ -21,7 +21,9 @@ async fn warns(group: &Group, site: usize, of: Option<&str>) {
     loop {
         let warnings = group.sites[site].manager().problems();
         let is_so = match of {
-            Some(words) => warnings.iter().any(|it| it.to_string().contains(words)),
+            Some(words) => warnings
+                .iter()
+                .any(|problem| problem.to_string().contains(words)),
             None => warnings.is_empty(),
         };
         if is_so {

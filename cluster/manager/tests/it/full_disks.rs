@@ -37,7 +37,7 @@ async fn a_follower_with_a_full_disk_waits_for_space() {
     assert!(
         members()
             .iter()
-            .any(|it| it.raft_id == full.raft_id && !it.writable)
+            .any(|member| member.raft_id == full.raft_id && !member.writable)
     );
     let warnings = format!("{:?}", full.manager().problems());
     assert!(warnings.contains("others_can_write: true"), "{warnings}");

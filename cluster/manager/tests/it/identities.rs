@@ -130,8 +130,8 @@ async fn sign(
         .sign(SignIdentitiesRequest { requests })
         .await;
     signed
-        .map(|it| it.into_inner().identities)
-        .map_err(|it| it.code())
+        .map(|response| response.into_inner().identities)
+        .map_err(|status| status.code())
 }
 
 #[tokio::test(flavor = "multi_thread")]

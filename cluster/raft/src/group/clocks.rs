@@ -48,7 +48,7 @@ impl Clocks {
     /// Sets the term in which this manager is the leader, or `None` if it isn't the leader.
     pub fn lead(&self, term: Option<u64>) {
         let mut state = self.0.lock();
-        if state.leading.as_ref().map(|it| it.number) != term {
+        if state.leading.as_ref().map(|term| term.number) != term {
             state.leading = term.map(|number| Term {
                 number,
                 ..Term::default()
@@ -144,7 +144,7 @@ impl Clocks {
         state
             .leading
             .as_ref()
-            .is_some_and(|it| it.ahead.contains_key(&member))
+            .is_some_and(|term| term.ahead.contains_key(&member))
     }
 
     /// Returns true unless a member's clock is known to differ from this leader's.

@@ -106,19 +106,19 @@ impl Group {
 
     /// Returns the last vote that this manager has saved.
     pub(crate) fn vote(&self) -> Vote {
-        self.server(|it| it.vote)
+        self.server(|metrics| metrics.vote)
     }
 
     /// Returns this manager's vote if openraft considers it the leader, even without a quorum.
     pub(crate) fn leading_vote(&self) -> Option<Vote> {
-        let (state, vote) = self.server(|it| (it.state, it.vote));
+        let (state, vote) = self.server(|metrics| (metrics.state, metrics.vote));
         let is_mine = vote.committed && vote.leader_id.node_id == self.me.raft_id;
         (state == ServerState::Leader && is_mine).then_some(vote)
     }
 
     /// Returns the latest membership in the log, which may not be committed yet.
     pub fn membership(&self) -> Arc<StoredMembership> {
-        self.server(|it| Arc::clone(&it.membership_config))
+        self.server(|metrics| Arc::clone(&metrics.membership_config))
     }
 
     /// Waits until `is_done` returns true, checking whenever the membership may have changed.
@@ -187,11 +187,11 @@ impl Group {
     /// Returns the positions for this manager's metrics.
     pub fn position(&self) -> Position {
         let term = self.vote().leader_id.term;
-        self.data(|it| Position {
+        self.data(|metrics| Position {
             term,
-            last: it.last_log.index().unwrap_or(0),
-            applied: it.last_applied.index().unwrap_or(0),
-            snapshot: it.snapshot.index().unwrap_or(0),
+            last: metrics.last_log.index().unwrap_or(0),
+            applied: metrics.last_applied.index().unwrap_or(0),
+            snapshot: metrics.snapshot.index().unwrap_or(0),
         })
     }
 
@@ -202,17 +202,17 @@ impl Group {
     }
 
     pub(crate) fn last_log(&self) -> Option<LogId> {
-        self.data(|it| it.last_log)
+        self.data(|metrics| metrics.last_log)
     }
 
     /// Returns the last entry that this manager has applied.
     pub fn last_applied(&self) -> Option<LogId> {
-        self.data(|it| it.last_applied)
+        self.data(|metrics| metrics.last_applied)
     }
 
     /// Returns the last entry that a member has stored. Only the leader knows this.
     pub fn matched(&self, member: RaftId) -> Option<LogId> {
-        self.data(|it| *it.replication.as_ref()?.get(&member)?)
+        self.data(|metrics| *metrics.replication.as_ref()?.get(&member)?)
     }
 
     /// Returns the last entry that a member is known to have acknowledged to any leader.

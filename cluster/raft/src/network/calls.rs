@@ -82,7 +82,7 @@ impl Target {
     /// Sends a heartbeat with the leader's status report, and records the member's report.
     pub(super) async fn heartbeat(&self, rpc: Append) -> Result<Appended, Status> {
         let group = &self.group;
-        let replication = group.data(|it| it.replication.clone().unwrap_or_default());
+        let replication = group.data(|metrics| metrics.replication.clone().unwrap_or_default());
         let matched = replication.into_iter().filter_map(|(raft_id, matched)| {
             let matched = Some(codec::log_id_out(matched?));
             Some(RaftMatched { raft_id, matched })
@@ -128,7 +128,7 @@ impl Target {
                 if let Some(had) = self
                     .group
                     .acknowledged_by(self.id)
-                    .filter(|it| log_id <= it)
+                    .filter(|id| log_id <= id)
                 {
                     conditions.report_rolled_back(self.id, had);
                 }

@@ -81,11 +81,11 @@ impl RaftNode {
                 time::sleep(REFUSED_RETRY_INTERVAL).await;
             }
         }
-        let is_copy = |id: &RaftId| responses.get(id).is_some_and(|it| it.is_copy);
+        let is_copy = |id: &RaftId| responses.get(id).is_some_and(|response| response.is_copy);
         let may_be_behind = self.me.is_copy
             && !responses.values().any(|response| response.led)
-            && self.with_newest_quorum(newer_voters(), |it| {
-                it.is_reached(|id| *id == it.me || is_copy(id))
+            && self.with_newest_quorum(newer_voters(), |quorum| {
+                quorum.is_reached(|id| *id == quorum.me || is_copy(id))
             });
         // Save this before voting, because the result changes once there is a leader.
         if may_be_behind && let Err(error) = self.log.set_unrecorded(Some(Cause::Copy.into())).await

@@ -70,7 +70,7 @@ impl RaftNode {
             response.ok().flatten().map(|_| voter)
         };
         let called = join_all(
-            self.with_quorum(|it| it.other_voters())
+            self.with_quorum(|quorum| quorum.other_voters())
                 .into_iter()
                 .map(call),
         )
@@ -108,7 +108,8 @@ impl RaftNode {
         let survey = Survey(reached.chain([(me, own)]).collect());
         // A voter with a slow disk or a wrong clock would immediately give up leadership.
         let is_fit = |id| {
-            reports.get(&id).is_some_and(|it| !it.slow_disk) && self.clocks.shares_time_with(id)
+            reports.get(&id).is_some_and(|response| !response.slow_disk)
+                && self.clocks.shares_time_with(id)
         };
         let members = self.members().into_iter().filter(|it| is_fit(it.raft_id));
         let can_win = |candidate: RaftId| {
@@ -117,7 +118,8 @@ impl RaftNode {
                 quorum.is_reached(|id| *id == candidate || called.contains(id))
             })
         };
-        let candidates = members.filter(|it| it.voter && it.writable && can_win(it.raft_id));
+        let candidates =
+            members.filter(|member| member.voter && member.writable && can_win(member.raft_id));
         survey.better_than(me, candidates.map(|member| member.raft_id))
     }
 

@@ -71,7 +71,7 @@ impl RaftNode {
             let fit_term = term.filter(|_| {
                 has_lease
                     && self.has_right_time() == Some(true)
-                    && self.with_quorum(|it| it.includes_me())
+                    && self.with_quorum(|quorum| quorum.includes_me())
             });
             // Discard results from other terms, and from before the lease expired.
             confirmed = confirmed.filter(|known| Some(*known) == fit_term);
@@ -179,7 +179,8 @@ impl RaftNode {
 
     /// Returns the leader that this manager follows, and the time until its lease expires.
     pub(crate) fn heard_leader(&self) -> Option<(RaftId, Duration)> {
-        let (leader, contact) = self.server(|it| (it.current_leader, it.last_leader_contact));
+        let (leader, contact) =
+            self.server(|metrics| (metrics.current_leader, metrics.last_leader_contact));
         let left = FOLLOWER_LEASE.saturating_sub(contact?.elapsed());
         Some((leader?, left)).filter(|_| !left.is_zero() && !self.has_diverged())
     }

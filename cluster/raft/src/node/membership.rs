@@ -218,8 +218,9 @@ impl RaftNode {
         }
         let others = members
             .iter()
-            .filter(|it| it.voter && it.raft_id != raft_id);
-        self.set_voters(others.map(|it| it.raft_id).collect()).await
+            .filter(|member| member.voter && member.raft_id != raft_id);
+        self.set_voters(others.map(|member| member.raft_id).collect())
+            .await
     }
 
     /// Updates a member's address in the membership.

@@ -132,7 +132,9 @@ impl RaftNode {
                 snapshots,
                 monitor,
             } = machine.files.clone();
-            let config = config(&me).validate().map_err(|it| monitor.failure(it))?;
+            let config = config(&me)
+                .validate()
+                .map_err(|error| monitor.failure(error))?;
             let (id, storage) = (me.raft_id, log.with_background_purges());
             let group = Arc::new(Group {
                 me,
@@ -230,7 +232,7 @@ impl RaftNode {
             let is_stored = |point: &Option<FlushPoint<TypeConfig>>| {
                 point
                     .as_ref()
-                    .is_some_and(|it| it.last_log_id >= last || it.vote > vote)
+                    .is_some_and(|point| point.last_log_id >= last || point.vote > vote)
             };
             let mut progress = openraft.watch_log_progress();
             progress
@@ -258,8 +260,8 @@ impl RaftNode {
                 // Check the log first. Raft fails for the same reason but gives less detail.
                 cause = log.failed() => Failure::Store(cause),
                 () = monitor.failed.cancelled() => monitor.failure("the manager was stopped"),
-                ended = metrics.wait_until(|it| it.running_state.is_err()) => {
-                    match ended.map(|it| it.running_state) {
+                ended = metrics.wait_until(|metrics| metrics.running_state.is_err()) => {
+                    match ended.map(|metrics| metrics.running_state) {
                         Ok(Err(fatal)) => monitor.failure(fatal),
                         _ => monitor.failure("it panicked"),
                     }

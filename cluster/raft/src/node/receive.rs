@@ -71,8 +71,8 @@ impl RaftNode {
         let follows = matches!(appended, Some(Ok(_) | Err(AppendError::Conflict { .. })));
         if follows {
             let matched = beat.matched.into_iter();
-            let matched =
-                matched.filter_map(|it| Some((it.raft_id, codec::log_id_in(it.matched?))));
+            let matched = matched
+                .filter_map(|matched| Some((matched.raft_id, codec::log_id_in(matched.matched?))));
             self.contacts.record_log(committed, matched);
         }
         Ok(BeatResponse {
@@ -178,7 +178,7 @@ impl RaftNode {
     fn rejection(&self, reason: Ineligible) -> wire::VoteResponse {
         tracing::debug!(%reason, "vote rejected");
         // The candidate's next term must be one in which this manager can vote.
-        let term = self.contacts.acknowledged_log().map_or(0, |it| it.term);
+        let term = self.contacts.acknowledged_log().map_or(0, |log| log.term);
         let (former, own) = (Vote::new(term, 0), self.vote());
         let vote = if former > own { former } else { own };
         self.vote_response(&VoteResponse::new(vote, self.last_log(), false))
@@ -200,7 +200,7 @@ impl RaftNode {
             return Err(Status::failed_precondition("another manager is the leader"));
         }
         eligibility::may_take_over(self)
-            .map_err(|it| Status::failed_precondition(it.to_string()))?;
+            .map_err(|reason| Status::failed_precondition(reason.to_string()))?;
         let is_accepted = match request.last.map(codec::log_id_in) {
             _ if request.ask => true,
             None => compat::take_over(&self.openraft).await,

@@ -210,7 +210,7 @@ impl RaftNode {
                 }
             }
             let (taken, purged, applied) =
-                self.data(|it| (it.snapshot, it.purged, it.last_applied));
+                self.data(|metrics| (metrics.snapshot, metrics.purged, metrics.last_applied));
             let now = Instant::now();
             let taken_index = taken.map(|id| id.index);
             // Skip this while a snapshot is being written, since another may not be needed. The

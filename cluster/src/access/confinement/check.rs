@@ -56,7 +56,7 @@ impl Allow {
             command.extend(
                 value
                     .as_deref()
-                    .map(|it| format!(" --{flag} {}", shell_word(it))),
+                    .map(|value| format!(" --{flag} {}", shell_word(value))),
             );
         }
         command
@@ -170,7 +170,8 @@ impl<'a> Check<'a> {
         };
         match self.stack {
             Some(Confinement { stack, .. }) if !label.eq_ignore_ascii_case(stack) => {
-                let advice = if owner_of(label).is_some_and(|it| it.eq_ignore_ascii_case(stack)) {
+                let advice = if owner_of(label).is_some_and(|path| path.eq_ignore_ascii_case(stack))
+                {
                     "rename that stack so that it has no underscore"
                 } else {
                     "choose another name, or declare the object as external"
@@ -210,7 +211,7 @@ impl<'a> Check<'a> {
         let Some(first) = self.violations.first() else {
             return Ok(());
         };
-        let description = describe(&self.violations, |it| it.problem.clone());
+        let description = describe(&self.violations, |violation| violation.problem.clone());
         Err(Refusal::denied(format!(
             "{} isn't allowed: {description}",
             first.object
@@ -246,7 +247,7 @@ pub(super) fn describe(violations: &[Violation], text: impl Fn(&Violation) -> St
 /// Returns the commands that grant everything that can be granted. `base` has grants that must be
 /// part of its stack's command, which then comes last.
 pub(super) fn commands(violations: &[Violation], base: Option<Confinement>) -> Vec<String> {
-    let last = base.as_ref().map(|it| it.stack.clone());
+    let last = base.as_ref().map(|stack| stack.stack.clone());
     let mut stacks = needed_grants(violations, base);
     let last = last.and_then(|stack| stacks.remove_entry(&stack));
     let confines = stacks.into_iter().chain(last).map(|(stack, needed)| {
@@ -260,10 +261,12 @@ pub(super) fn commands(violations: &[Violation], base: Option<Confinement>) -> V
 
 /// Returns the suggested changes to use policies with their commands, in the order of [`commands`].
 pub(super) fn needed_allows(violations: &[Violation]) -> impl Iterator<Item = (String, &Allow)> {
-    let allows = violations.iter().filter_map(|it| match &it.fix {
-        Some(Fix::Allow(allow)) => Some((allow.command(), allow)),
-        Some(Fix::Grant { .. }) | None => None,
-    });
+    let allows = violations
+        .iter()
+        .filter_map(|violation| match &violation.fix {
+            Some(Fix::Allow(allow)) => Some((allow.command(), allow)),
+            Some(Fix::Grant { .. }) | None => None,
+        });
     BTreeMap::from_iter(allows).into_iter().take(MAX_GRANTS)
 }
 

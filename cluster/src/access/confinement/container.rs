@@ -110,8 +110,8 @@ impl Check<'_> {
         }
         self.privilege(stack, "Isolation", ISOLATION, *isolation != 0);
         self.privilege(stack, "OomScoreAdj", OOM_SCORE, *oom_score_adj < 0);
-        let is_slow =
-            stop_grace_period.is_some_and(|it| !(0..=MAX_STOP_GRACE_SECS).contains(&it.seconds));
+        let is_slow = stop_grace_period
+            .is_some_and(|limit| !(0..=MAX_STOP_GRACE_SECS).contains(&limit.seconds));
         self.privilege(stack, "StopGracePeriod", SLOW_STOP, is_slow);
         for name in sysctls.keys() {
             if !BASELINE_SYSCTLS.contains(&name.as_str()) {
@@ -140,9 +140,11 @@ impl Check<'_> {
             .as_ref()
             .is_some_and(|context| *context != SeLinuxContext::default());
         self.privilege(stack, "Privileges.SELinuxContext", SELINUX, is_set);
-        let is_set = seccomp.iter().any(|it| *it != SeccompOpts::default());
+        let is_set = seccomp
+            .iter()
+            .any(|options| *options != SeccompOpts::default());
         self.privilege(stack, "Privileges.Seccomp", SECCOMP, is_set);
-        let is_set = apparmor.is_some_and(|it| it != AppArmorOpts::default());
+        let is_set = apparmor.is_some_and(|options| options != AppArmorOpts::default());
         self.privilege(stack, "Privileges.AppArmor", APPARMOR, is_set);
     }
 

@@ -44,7 +44,7 @@ impl GrantKind {
     /// Returns the canonical form of a value, or `None` if it isn't valid for this kind.
     fn canonical(self, text: &str) -> Option<String> {
         let only = |others: &str| {
-            let is_allowed = |it: char| it.is_ascii_alphanumeric() || others.contains(it);
+            let is_allowed = |c: char| c.is_ascii_alphanumeric() || others.contains(c);
             text.chars().all(is_allowed).then(|| text.to_owned())
         };
         match self {
@@ -75,7 +75,9 @@ impl GrantKind {
             | GrantKind::MaxPids
             | GrantKind::MaxNetworks
             | GrantKind::MaxObjects
-            | GrantKind::MaxDynamicPorts => self.amount(text).map(|it| self.amount_text(it)),
+            | GrantKind::MaxDynamicPorts => {
+                self.amount(text).map(|amount| self.amount_text(amount))
+            }
         }
     }
 
@@ -180,10 +182,11 @@ impl Confinement {
     /// Adds a grant. A limit replaces the previous limit of its kind.
     pub fn add(&mut self, grant: StackGrant) {
         let is_limit = grant.kind().is_limit();
-        self.grants.retain(|it| !is_limit || it.kind != grant.kind);
+        self.grants
+            .retain(|stack_grant| !is_limit || stack_grant.kind != grant.kind);
         let key = (grant.kind, &grant.value);
         let grants = &mut self.grants;
-        if let Err(index) = grants.binary_search_by(|it| (it.kind, &it.value).cmp(&key)) {
+        if let Err(index) = grants.binary_search_by(|grant| (grant.kind, &grant.value).cmp(&key)) {
             grants.insert(index, grant);
         }
     }
@@ -194,12 +197,12 @@ impl Confinement {
     /// Returns [`Refusal::Invalid`] if the stack lacks a grant in `removed`, or if the removal
     /// would allow more than before.
     pub fn edit(&mut self, removed: &[StackGrant], added: &[StackGrant]) -> Result<(), Refusal> {
-        let has_images = |it: &Confinement| it.values(GrantKind::Image).next().is_some();
+        let has_images = |stack: &Confinement| stack.values(GrantKind::Image).next().is_some();
         let had_images = has_images(self);
         removed.iter().try_for_each(|grant| self.remove(grant))?;
         added.iter().for_each(|grant| self.add(grant.clone()));
         if self.has(GrantKind::Image, image::ALL_IMAGES) {
-            self.grants.retain(|it| it.kind() != GrantKind::Image);
+            self.grants.retain(|grant| grant.kind() != GrantKind::Image);
         } else if had_images && !has_images(self) {
             return Err(Refusal::invalid(format!(
                 "removing the last --image would let stack {} use every repository",
@@ -232,8 +235,8 @@ impl Confinement {
     }
 
     pub(crate) fn values(&self, kind: GrantKind) -> impl Iterator<Item = &str> {
-        let grants = self.grants.iter().filter(move |it| it.kind() == kind);
-        grants.map(|it| it.value.as_str())
+        let grants = self.grants.iter().filter(move |grant| grant.kind() == kind);
+        grants.map(|grant| grant.value.as_str())
     }
 
     pub(crate) fn has(&self, kind: GrantKind, value: &str) -> bool {
@@ -282,7 +285,7 @@ impl Confinement {
 /// Returns true if a value can be part of a suggested command. A deployer chooses the value and an
 /// administrator pastes the command into a shell, so it must not be able to escape single quotes.
 fn is_safe_value(text: &str) -> bool {
-    let is_safe = |it: char| it.is_alphanumeric() || " _-./:=!*@+,~()".contains(it);
+    let is_safe = |c: char| c.is_alphanumeric() || " _-./:=!*@+,~()".contains(c);
     (1..=MAX_VALUE_BYTES).contains(&text.len())
         && !text.starts_with('-')
         && text.chars().all(is_safe)

@@ -34,9 +34,9 @@ impl State {
         let Scope::Stacks(stacks) = scope else {
             return LocalRegistries::Any;
         };
-        let stacks = stacks.iter().filter_map(|it| self.confinement(it));
-        let patterns = stacks.flat_map(|it| it.values(GrantKind::Image));
-        let registries = patterns.filter_map(|it| Some(it.split_once('/')?.0.to_owned()));
+        let stacks = stacks.iter().filter_map(|stack| self.confinement(stack));
+        let patterns = stacks.flat_map(|stack| stack.values(GrantKind::Image));
+        let registries = patterns.filter_map(|pattern| Some(pattern.split_once('/')?.0.to_owned()));
         LocalRegistries::Granted(registries.collect())
     }
 }
@@ -105,5 +105,5 @@ fn repository(reference: ImageReference<'_>) -> String {
 fn is_image_id(image: &str) -> bool {
     let repository = ImageReference::parse(image).map(repository);
     image.bytes().all(|byte| byte.is_ascii_hexdigit())
-        || repository.is_some_and(|it| DIGEST_REPOSITORIES.contains(&it.as_str()))
+        || repository.is_some_and(|name| DIGEST_REPOSITORIES.contains(&name.as_str()))
 }

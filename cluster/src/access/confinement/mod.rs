@@ -55,8 +55,8 @@ pub(crate) struct Rules<'a> {
 impl<'a> Rules<'a> {
     fn confinement(self, stack: &str) -> Option<&'a Confinement> {
         let proposed = self.new_confinement;
-        let proposed = proposed.filter(|it| it.stack.eq_ignore_ascii_case(stack));
-        proposed.or_else(|| self.state.confinement(stack).map(|it| &**it))
+        let proposed = proposed.filter(|other| other.stack.eq_ignore_ascii_case(stack));
+        proposed.or_else(|| self.state.confinement(stack).map(|stack| &**stack))
     }
 
     /// Returns the confined stack that owns an object with this name.
@@ -180,7 +180,7 @@ impl State {
         task: &Task,
     ) -> Option<&'a str> {
         let spec = service.spec.as_ref()?;
-        let version = task.spec_version.map_or(0, |it| it.index);
+        let version = task.spec_version.map_or(0, |version| version.index);
         if version < service.former_stack_until && task.spec != spec.task {
             return Some(&service.former_stack);
         }

@@ -46,7 +46,9 @@ impl Check<'_> {
         let Some(name) = self.rules.network_name(target) else {
             return;
         };
-        let is_own = self.stack.is_some_and(|it| belongs_to(name, &it.stack));
+        let is_own = self
+            .stack
+            .is_some_and(|stack| belongs_to(name, &stack.stack));
         if let Some(owner) = self.rules.owner(name)
             && !is_own
             && !owner.has(GrantKind::Share, name)
@@ -135,7 +137,7 @@ impl Check<'_> {
                 self.require(stack, GrantKind::Subnet, "IPAM.Config.Subnet", subnet);
             }
         }
-        if configs.iter().filter(|it| it.subnet.is_empty()).count() > 1 {
+        if configs.iter().filter(|ipam| ipam.subnet.is_empty()).count() > 1 {
             self.forbid("IPAM.Config: a network can have only one automatic subnet");
         }
     }

@@ -45,7 +45,7 @@ impl Rules<'_> {
         self.isolate(stack, &mut new);
         for constraint in stack.values(GrantKind::Constraint) {
             let constraints = &mut new.placement.get_or_insert_default().constraints;
-            if !constraints.iter().any(|it| it == constraint) {
+            if !constraints.iter().any(|other| other == constraint) {
                 constraints.push(constraint.to_owned());
             }
         }

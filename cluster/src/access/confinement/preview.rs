@@ -57,7 +57,8 @@ impl Preview {
             let (name, Some(new)) = (service_name(old), after.service(&old.id)) else {
                 continue;
             };
-            let [old_task, new_task] = [old, new].map(|it| it.spec.as_ref().map(|it| &it.task));
+            let [old_task, new_task] =
+                [old, new].map(|service| service.spec.as_ref().map(|spec| &spec.task));
             if old_task != new_task {
                 preview.updated_services.push(name.to_owned());
                 notices.rollout(after, (old, new), now);
@@ -78,10 +79,12 @@ impl Preview {
             }
         }
         let [Facts(old), Facts(new)] = [before, after].map(Facts::from_state);
-        let lost = old.difference(&new).filter(|it| !it.1.starts_with(KEEP));
-        let lost = lost.map(|it| (it, "will no longer"));
+        let lost = old
+            .difference(&new)
+            .filter(|item| !item.1.starts_with(KEEP));
+        let lost = lost.map(|item| (item, "will no longer"));
         let gained = new.difference(&old).chain(&notices.0);
-        let mut all: Vec<_> = lost.chain(gained.map(|it| (it, "will"))).collect();
+        let mut all: Vec<_> = lost.chain(gained.map(|item| (item, "will"))).collect();
         all.sort_by_key(|((object, _), _)| object);
         for ((object, text), verb) in all {
             preview.consequences.push(format!("{object} {verb} {text}"));
@@ -128,7 +131,7 @@ impl Facts {
             } = &**service;
             spec.iter().for_each(|spec| facts.service(state, spec));
         }
-        for secret in secrets.iter().map(|it| &*it.object) {
+        for secret in secrets.iter().map(|secret| &*secret.object) {
             let Secret {
                 policy, origin,
                 id: _, meta: _, spec: _, internal: _, history: _, created_by: _, generated_in: _,
@@ -150,8 +153,8 @@ impl Facts {
                 facts.add("source", name, format!("let stack {stack} read {prefix}"));
             }
         }
-        for user in users.values().filter(|it| it.role() == Role::Deployer) {
-            for stack in user.stacks.iter().filter(|it| state.confinement(it).is_some()) {
+        for user in users.values().filter(|user| user.role() == Role::Deployer) {
+            for stack in user.stacks.iter().filter(|id| state.confinement(id).is_some()) {
                 facts.add("user", &user.name, format!("manage stack {stack}"));
             }
         }
@@ -161,8 +164,8 @@ impl Facts {
             for grant in grants {
                 facts.add("stack", stack, format!("have {}", grant.flag()));
             }
-            let names = network_names.in_stack(stack).map(|it| network_name(it));
-            for name in names.filter(|it| !confinement.has(GrantKind::Share, it)) {
+            let names = network_names.in_stack(stack).map(|network| network_name(network));
+            for name in names.filter(|name| !confinement.has(GrantKind::Share, name)) {
                 facts.add("network", name, "reject other services and standalone containers");
             }
         }
@@ -179,7 +182,7 @@ impl Facts {
         }
         for attachment in &task.networks {
             let network = state.network(&attachment.target);
-            let network = network.map_or(&*attachment.target, |it| network_name(it));
+            let network = network.map_or(&*attachment.target, |network| network_name(network));
             for alias in &attachment.aliases {
                 add(format!(
                     "be reachable by the alias {alias} on network {network}"
@@ -218,8 +221,8 @@ impl Facts {
                     name,
                     "have its own policy, so that its users stay the same",
                 );
-                let stacks = stacks.iter().map(|it| format!("stack {it}"));
-                let services = services.iter().map(|it| format!("service {it}"));
+                let stacks = stacks.iter().map(|stack| format!("stack {stack}"));
+                let services = services.iter().map(|service| format!("service {service}"));
                 stacks.chain(services).collect()
             }
         };
@@ -282,25 +285,27 @@ impl Facts {
 
     /// Adds the local volumes of a service that a new constraint may move to another node.
     fn stranded_volumes(&mut self, state: &State, old: &Service, new: &Service) {
-        let [Some(before), Some(after)] = [old, new].map(|it| it.spec.as_ref()?.task.as_deref())
+        let [Some(before), Some(after)] =
+            [old, new].map(|service| service.spec.as_ref()?.task.as_deref())
         else {
             return;
         };
         let is_narrower = constraints_of(after)
             .iter()
-            .any(|it| !constraints_of(before).contains(it));
+            .any(|constraint| !constraints_of(before).contains(constraint));
         let is_local = |mount: &&Mount| {
             let driver = mount
                 .volume_options
                 .as_ref()
-                .and_then(|it| it.driver_config.as_ref());
-            let is_default =
-                driver.is_none_or(|it| ["", "local"].contains(&&*it.name) && it.options.is_empty());
+                .and_then(|options| options.driver_config.as_ref());
+            let is_default = driver.is_none_or(|driver| {
+                ["", "local"].contains(&&*driver.name) && driver.options.is_empty()
+            });
             mount.r#type() == mount::Type::Volume && !mount.source.is_empty() && is_default
         };
         let mounts = after.container().mounts.iter();
         let volumes =
-            Vec::from_iter(mounts.filter(is_local).map(|it| it.source.as_str())).join(", ");
+            Vec::from_iter(mounts.filter(is_local).map(|mount| mount.source.as_str())).join(", ");
         if is_narrower && !volumes.is_empty() && state.tasks_of_service(&new.id).next().is_some() {
             let text = format!(
                 "leave the data in these local volumes behind if a task moves to another \
@@ -314,12 +319,12 @@ impl Facts {
     fn rollout(&mut self, state: &State, (old, new): (&Service, &Service), now: OffsetDateTime) {
         let name = service_name(new);
         let is_outdated = |task: &Task| {
-            let node = state.node(&task.node_id).map(|it| &**it);
+            let node = state.node(&task.node_id).map(|node| &**node);
             is_current(old, task, node) && !is_current(new, task, node)
         };
         let tasks = state.tasks_of_service(&new.id);
-        let live = tasks.filter(|it| is_wanted(it) && !is_final(it));
-        match live.filter(|it| is_outdated(it)).count() {
+        let live = tasks.filter(|task| is_wanted(task) && !is_final(task));
+        match live.filter(|task| is_outdated(task)).count() {
             0 => {}
             count => self.add(
                 "service",
@@ -332,11 +337,11 @@ impl Facts {
         let place = |task: &Task| (task.slot, (task.slot == 0).then(|| task.node_id.clone()));
         let tasks = || state.tasks_of_service(&new.id);
         let busy: BTreeSet<_> = tasks()
-            .filter(|it| !is_final(it))
-            .map(|it| place(it))
+            .filter(|task| !is_final(task))
+            .map(|task| place(task))
             .collect();
-        let mut finished = tasks().filter(|it| it.job_iteration.is_none() && is_outdated(it));
-        if finished.any(|it| !busy.contains(&place(it))) {
+        let mut finished = tasks().filter(|task| task.job_iteration.is_none() && is_outdated(task));
+        if finished.any(|task| !busy.contains(&place(task))) {
             self.add("service", name, "run its finished tasks again");
         }
         self.rejected_limits(state, name, limits_of(new.spec().task()));

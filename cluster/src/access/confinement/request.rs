@@ -46,7 +46,7 @@ impl State {
             // A client can also roll back by sending a copy of the previous spec.
             let mut old = old
                 .into_iter()
-                .flat_map(|it| it.spec.iter().chain(&it.previous_spec));
+                .flat_map(|service| service.spec.iter().chain(&service.previous_spec));
             let edited = old.find_map(|old| self.edited_request(old, sent));
             let request = edited.or_else(|| Some(new_request(self.rules().owner(name)?, sent)));
             spec.request = request.map(Box::new);
@@ -61,7 +61,7 @@ impl State {
         let annotations = spec
             .annotations
             .as_ref()
-            .filter(|it| it.labels.contains_key(EFFECTIVE_LABEL))?;
+            .filter(|annotations| annotations.labels.contains_key(EFFECTIVE_LABEL))?;
         let mut new = spec.clone();
         self.restrict_spec(&mut new);
         let specs = [self.spec_named(&annotations.name)?, spec, &new];
@@ -81,7 +81,7 @@ impl State {
         let name = name_of(spec.annotations.as_ref());
         let old = self.rules().owner(name).and(self.spec_named(name));
         let old = old.and_then(|old| old.task().container.as_ref());
-        let new = spec.task.as_mut().and_then(|it| it.container.as_mut());
+        let new = spec.task.as_mut().and_then(|spec| spec.container.as_mut());
         if let (Some(old), Some(new)) = (old, new)
             && old.capability_drop.iter().any(|it| it == NET_RAW)
             && !drops_raw_sockets(new)
@@ -98,7 +98,7 @@ impl State {
     /// Returns the stack whose deployers may have written a spec. A released stack counts until the
     /// service is deployed again.
     pub(crate) fn confining_stack<'a>(&'a self, spec: &'a ServiceSpec) -> Option<&'a str> {
-        let released = spec.request.as_ref().map(|it| it.stack.as_str());
+        let released = spec.request.as_ref().map(|request| request.stack.as_str());
         self.confined_owner(&spec.annotations().name).or(released)
     }
 
@@ -132,7 +132,7 @@ impl State {
         let in_sent = settings(sent);
         let mut task = without_credentials(sent);
         undo_overrides(&mut task, shown, asked);
-        request.ambiguous.retain(|it| in_sent.contains(it));
+        request.ambiguous.retain(|item| in_sent.contains(item));
         request.task = Some(task.into());
         Some(request)
     }
@@ -206,8 +206,8 @@ fn undo_overrides(task: &mut TaskSpec, shown: &TaskSpec, asked: &TaskSpec) {
         is_copy
     }
     fn remove_added(values: &mut Vec<String>, shown: &[String], asked: &[String]) {
-        for added in shown.iter().filter(|it| !asked.contains(it)) {
-            if let Some(index) = values.iter().position(|it| it == added) {
+        for added in shown.iter().filter(|item| !asked.contains(item)) {
+            if let Some(index) = values.iter().position(|item| item == added) {
                 values.remove(index);
             }
         }
@@ -248,15 +248,17 @@ pub(super) fn constraints_of(task: &TaskSpec) -> &[String] {
 /// stores these texts in [`SpecRequest::ambiguous`], so changing them needs a new feature level.
 pub(super) fn settings(task: &TaskSpec) -> BTreeSet<String> {
     let constraints = constraints_of(task).iter();
-    let mut all: BTreeSet<_> = constraints.map(|it| format!("constraint {it}")).collect();
+    let mut all: BTreeSet<_> = constraints
+        .map(|constraint| format!("constraint {constraint}"))
+        .collect();
     for (kind, amount) in LIMITS.into_iter().zip(limits_of(task)) {
         let name = match kind {
             GrantKind::MaxCpus => "CPU",
             GrantKind::MaxMemory => "memory",
             _ => "process",
         };
-        let amount = u64::try_from(amount).ok().filter(|it| *it > 0);
-        all.extend(amount.map(|it| format!("{name} limit {}", kind.amount_text(it))));
+        let amount = u64::try_from(amount).ok().filter(|amount| *amount > 0);
+        all.extend(amount.map(|amount| format!("{name} limit {}", kind.amount_text(amount))));
     }
     let container = task.container();
     let (dropped, hostname) = (container.capability_drop.iter(), &container.hostname);

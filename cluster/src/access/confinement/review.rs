@@ -43,7 +43,7 @@ impl Review {
         let last = needed.remove(&stack);
         let others = needed.into_iter().filter_map(|(stack, needed)| {
             let mut other = Confinement::clone(state.confinement(&stack)?);
-            needed.grants.into_iter().for_each(|it| other.add(it));
+            needed.grants.into_iter().for_each(|grant| other.add(grant));
             Some(other)
         });
         others.chain(last).collect()
@@ -63,8 +63,8 @@ impl Review {
         if self.violations.is_empty() {
             return Ok(());
         }
-        let description = describe(&self.violations, |it| {
-            format!("{}: {}", it.object, it.problem)
+        let description = describe(&self.violations, |violation| {
+            format!("{}: {}", violation.object, violation.problem)
         });
         Err(Refusal::precondition(format!(
             "cannot {change}, because existing objects would break the rules: {description}"
@@ -108,13 +108,13 @@ impl<'a> Rules<'a> {
             check.task(asked.flatten().as_ref().unwrap_or(task));
             report(check, Some(task));
         }
-        for spec in state.networks().filter_map(|it| it.spec.as_ref()) {
+        for spec in state.networks().filter_map(|network| network.spec.as_ref()) {
             let mut check = self.stored("network", &spec.annotations().name);
             check.network(spec);
             report(check, None);
         }
-        let secrets = state.secrets().map(|it| PayloadId::secret(&it.id));
-        for object in secrets.chain(state.configs().map(|it| PayloadId::config(&it.id))) {
+        let secrets = state.secrets().map(|secret| PayloadId::secret(&secret.id));
+        for object in secrets.chain(state.configs().map(|config| PayloadId::config(&config.id))) {
             let annotations = state.payload_annotations(object);
             let mut check = self.stored(object.kind.as_str(), name_of(annotations));
             check.annotations(annotations);
@@ -139,10 +139,10 @@ impl<'a> Rules<'a> {
     /// A deployer could get these values by creating generated secrets with their names.
     fn foreign_retained_values(self, stack: &Confinement) -> impl Iterator<Item = Violation> {
         let retained = self.state.sources.retained.values();
-        let foreign = retained.filter(|it| {
-            belongs_to(&it.name, &stack.stack)
-                && !it.stack.is_empty()
-                && !it.stack.eq_ignore_ascii_case(&stack.stack)
+        let foreign = retained.filter(|retained| {
+            belongs_to(&retained.name, &stack.stack)
+                && !retained.stack.is_empty()
+                && !retained.stack.eq_ignore_ascii_case(&stack.stack)
         });
         foreign.flat_map(move |value| {
             let mut check = self.stored("removed secret", &value.name);
@@ -163,8 +163,10 @@ impl<'a> Rules<'a> {
     /// were retained below feature level 15 never have a label.
     pub(crate) fn ambiguous_retained_values(self, stack: &str) -> Vec<Violation> {
         let retained = self.state.sources.retained.values();
-        let ambiguous = retained.filter(|it| {
-            belongs_to(&it.name, stack) && it.stack.is_empty() && it.name.matches('_').count() > 1
+        let ambiguous = retained.filter(|retained| {
+            belongs_to(&retained.name, stack)
+                && retained.stack.is_empty()
+                && retained.name.matches('_').count() > 1
         });
         let violations = ambiguous.flat_map(|value| {
             let name = &value.name;
@@ -226,15 +228,15 @@ impl<'a> Rules<'a> {
         own.grants
             .extend(binds.take(MAX_GRANTS).map(StackGrant::clone));
         let others = self.state.confinements();
-        let others = others.filter(|it| it.stack != stack.stack);
+        let others = others.filter(|other| other.stack != stack.stack);
         let all: BTreeSet<_> = others
-            .flat_map(|it| it.binds())
+            .flat_map(|stack| stack.binds())
             .chain(own.binds())
             .collect();
         let mut nested = BTreeSet::new();
         for (one, other) in own
             .binds()
-            .flat_map(|it| all.iter().map(move |to| (it, *to)))
+            .flat_map(|pair| all.iter().map(move |to| (pair, *to)))
         {
             for ((outer, is_writable), (inner, _)) in [(one, other), (other, one)] {
                 if is_writable && inner != outer && Path::new(inner).starts_with(outer) {
@@ -255,7 +257,7 @@ impl<'a> Rules<'a> {
     /// Returns true if an object belongs to the stack whose confinement is changing.
     fn is_reviewed(self, name: &str) -> bool {
         self.new_confinement
-            .is_some_and(|it| belongs_to(name, &it.stack))
+            .is_some_and(|stack| belongs_to(name, &stack.stack))
     }
 
     /// Returns a service with the specs that it has under these rules, or `None` if they are the

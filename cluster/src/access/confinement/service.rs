@@ -217,7 +217,7 @@ fn is_plain_log_option(option: &str, value: &str) -> bool {
                 let field = rest
                     .split_once("}}")
                     .and_then(|(it, _)| it.trim().strip_prefix('.'));
-                field.is_some_and(|name| name.bytes().all(|it| it.is_ascii_alphabetic()))
+                field.is_some_and(|name| name.bytes().all(|byte| byte.is_ascii_alphabetic()))
             };
             value.len() <= MAX_LOG_TAG_BYTES && value.split("{{").skip(1).all(is_field)
         }
@@ -231,7 +231,7 @@ fn is_plain_log_option(option: &str, value: &str) -> bool {
             units.into_iter().any(|(unit, bytes)| {
                 let count = value
                     .strip_suffix(unit)
-                    .and_then(|it| it.parse::<u64>().ok());
+                    .and_then(|amount| amount.parse::<u64>().ok());
                 count.is_some_and(|count| count <= MAX_LOG_BUFFER_BYTES / bytes)
             })
         }

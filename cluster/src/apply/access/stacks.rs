@@ -105,7 +105,9 @@ impl State {
         stamp: &Stamp,
     ) -> Result<Effect, Refusal> {
         let requested = op.confinement.ok_or(Refusal::missing("confinement"))?;
-        let old = self.confinement(&requested.stack).and_then(|it| it.meta);
+        let old = self
+            .confinement(&requested.stack)
+            .and_then(|stack| stack.meta);
         check_unchanged_since(op.expected_version, old.as_ref())?;
         let (new, review) = self.check_confinement(&requested)?;
         review.check(&format!("confine stack {} with these grants", new.stack))?;
@@ -145,8 +147,8 @@ impl State {
         let secrets = self.secret_names.in_stack(&stack);
         let configs = self.config_names.in_stack(&stack);
         let unprotected: Vec<_> = secrets
-            .map(|it| (Kind::Secret, it.id.clone()))
-            .chain(configs.map(|it| (Kind::Config, it.id.clone())))
+            .map(|secret| (Kind::Secret, secret.id.clone()))
+            .chain(configs.map(|config| (Kind::Config, config.id.clone())))
             .filter(|(kind, id)| self.use_policy(PayloadId::new(*kind, id)).is_none())
             .collect();
         let policy = UsePolicy {
@@ -162,9 +164,9 @@ impl State {
         }
         // A later stack with the same name must not inherit access to the sources.
         for source in self.sources.sources.values_mut() {
-            if source.grants.iter().any(|it| it.stack == stack) {
+            if source.grants.iter().any(|grant| grant.stack == stack) {
                 let source = Arc::make_mut(source);
-                source.grants.retain(|it| it.stack != stack);
+                source.grants.retain(|grant| grant.stack != stack);
                 source.meta = stamp.updated(source.meta.as_ref());
             }
         }
@@ -198,13 +200,13 @@ impl State {
         // Only the missing `--share` keeps another stack from using such a grant.
         let is_unshared = |grant: &StackGrant| {
             grant.kind() == GrantKind::Network
-                && owner_of(&grant.value).is_some_and(|it| it.eq_ignore_ascii_case(stack))
+                && owner_of(&grant.value).is_some_and(|other| other.eq_ignore_ascii_case(stack))
                 && !confinement.has(GrantKind::Share, &grant.value)
         };
         for other in self.access.confinements.values_mut() {
             if other.grants.iter().any(is_unshared) {
                 let other = Arc::make_mut(other);
-                other.grants.retain(|it| !is_unshared(it));
+                other.grants.retain(|grant| !is_unshared(grant));
                 other.meta = stamp.updated(other.meta.as_ref());
             }
         }
@@ -251,7 +253,8 @@ impl State {
                 Refusal::invalid(format!("--constraint {constraint} is not valid: {error}"))
             })?;
         }
-        let is_own = |name: &str| owner_of(name).is_some_and(|it| it.eq_ignore_ascii_case(stack));
+        let is_own =
+            |name: &str| owner_of(name).is_some_and(|other| other.eq_ignore_ascii_case(stack));
         if let Some(name) = new.values(GrantKind::Share).find(|name| !is_own(name)) {
             return Err(Refusal::invalid(format!(
                 "stack {stack} can't share network {name}, because it doesn't own it"

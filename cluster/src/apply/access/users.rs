@@ -153,13 +153,13 @@ impl State {
         stamp: &Stamp,
     ) -> Result<Effect, Refusal> {
         let mut user = self.user_to_change(&op.user_id)?;
-        let is_chosen = |it: &UserCertificate| op.serial.is_empty() || it.serial == op.serial;
+        let is_chosen = |cert: &UserCertificate| op.serial.is_empty() || cert.serial == op.serial;
         if !op.serial.is_empty() && !user.certificates.iter().any(is_chosen) {
             let serial = hex::encode(&op.serial);
             return Err(Refusal::not_found("certificate", &serial));
         }
         // Include expired certificates, because a manager whose clock is behind still accepts them.
-        for certificate in user.certificates.iter_mut().filter(|it| is_chosen(it)) {
+        for certificate in user.certificates.iter_mut().filter(|cert| is_chosen(cert)) {
             certificate.revoked_at.get_or_insert(stamp.time);
         }
         Ok(self.store_user(user, stamp))
@@ -190,8 +190,8 @@ impl State {
             let certificates = others.flat_map(|user| &user.certificates);
             let hosts: BTreeSet<&String> = certificates
                 .chain(&changed.certificates)
-                .filter(|it| include_invalid || it.is_valid_at(now))
-                .map(|it| &it.host)
+                .filter(|cert| include_invalid || cert.is_valid_at(now))
+                .map(|cert| &cert.host)
                 .collect();
             if hosts.len() <= MAX_HOSTS {
                 return Ok(hosts.into_iter().cloned().collect());
@@ -207,7 +207,7 @@ impl State {
 }
 
 fn new_authority(given: Option<AccessAuthority>) -> Result<Arc<AccessAuthority>, Refusal> {
-    let given = given.filter(|it| !it.cert.is_empty() && !it.key.is_empty());
+    let given = given.filter(|ca| !ca.cert.is_empty() && !ca.key.is_empty());
     let mut authority = given.ok_or(Refusal::missing("the access CA's certificate or key"))?;
     authority.hosts.clear();
     Ok(Arc::new(authority))
@@ -240,11 +240,11 @@ fn checked_stacks(role: Role, stacks: &[String]) -> Result<Vec<String>, Refusal>
 fn make_room(user: &mut User, now: i64) -> Result<(), Refusal> {
     let cutoff = now.saturating_sub(EXPIRED_RETENTION_SECS);
     let certificates = &mut user.certificates;
-    certificates.retain(|it| it.not_after.is_some_and(|end| end.seconds >= cutoff));
+    certificates.retain(|cert| cert.not_after.is_some_and(|end| end.seconds >= cutoff));
     if certificates.len() < MAX_CERTIFICATES {
         return Ok(());
     }
-    let Some(oldest) = certificates.iter().position(|it| !it.is_valid_at(now)) else {
+    let Some(oldest) = certificates.iter().position(|cert| !cert.is_valid_at(now)) else {
         let name = &user.name;
         return Err(Refusal::precondition(format!(
             "user {name} has reached the limit of {MAX_CERTIFICATES} valid certificates"

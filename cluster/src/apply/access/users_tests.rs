@@ -34,7 +34,7 @@ fn create(id: &str, name: &str, role: Role, stacks: &[&str]) -> Op {
         id: id.into(),
         name: name.into(),
         role: role.into(),
-        stacks: stacks.iter().map(|it| (*it).into()).collect(),
+        stacks: stacks.iter().map(|stack| (*stack).into()).collect(),
         ..User::default()
     };
     Op::CreateUser(CreateUser { user: Some(user) })

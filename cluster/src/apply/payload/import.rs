@@ -23,7 +23,7 @@ impl State {
     /// Returns the [`Refusal`] for the first secret that can't be created or updated.
     pub fn check_import(&self, op: &ImportSecrets) -> Result<Vec<bool>, Refusal> {
         self.require_level(SOURCES_LEVEL, "importing secrets")?;
-        let updates = op.updated.iter().flat_map(|it| &it.changes);
+        let updates = op.updated.iter().flat_map(|op| &op.changes);
         if op.created.len() + updates.clone().count() > MAX_SECRETS || op.encoded_len() > MAX_BYTES
         {
             return Err(Refusal::invalid(format!(
@@ -31,9 +31,11 @@ impl State {
             ))
             .hint("split the file"));
         }
-        let updated = updates.clone().filter_map(|it| self.secret(&it.object_id));
+        let updated = updates
+            .clone()
+            .filter_map(|change| self.secret(&change.object_id));
         let mut seen = BTreeSet::new();
-        for secret in op.created.iter().chain(updated.map(|it| &**it)) {
+        for secret in op.created.iter().chain(updated.map(|secret| &**secret)) {
             let name = secret_name(secret);
             if !seen.insert(name.to_ascii_lowercase()) {
                 return Err(Refusal::invalid(format!("secret {name:?} is listed twice"))

@@ -118,14 +118,14 @@ impl State {
         author: String,
         stamp: &Stamp,
     ) -> Change {
-        let generated = secret.origin.as_ref().and_then(|it| it.generated());
+        let generated = secret.origin.as_ref().and_then(|origin| origin.generated());
         let retained = generated.and_then(|_| {
             let name = names::secret_name(&secret).to_ascii_lowercase();
             self.sources.retained.remove(&name)
         });
         let mut retained_data = retained
             .as_ref()
-            .map(|it| self.cipher.open(&it.data.sealed));
+            .map(|retained| self.cipher.open(&retained.data.sealed));
         secret.meta = stamp.created();
         secret.policy = None;
         if let Some(retained) = retained {
@@ -134,7 +134,7 @@ impl State {
             // A version marked `is_guessed` could be a deliberately retired password, so only an
             // operator may restore it.
             if let Some(history) = &mut secret.history
-                && history.current().is_some_and(|it| it.is_guessed)
+                && history.current().is_some_and(|version| version.is_guessed)
             {
                 self.earlier_versions
                     .insert(&secret.id, history.present, retained.data);
@@ -222,9 +222,9 @@ impl State {
                 self.check_deployment(object, annotations.as_ref(), &data, key, author, stamp)?
             }
             Some(origin) => {
-                origin.map_or(Ok(()), |it| self.check_origin(name, it))?;
+                origin.map_or(Ok(()), |origin| self.check_origin(name, origin))?;
                 // A secret that becomes a generated one keeps its value.
-                let keeps_value = origin.is_some_and(|it| it.generated().is_some());
+                let keeps_value = origin.is_some_and(|origin| origin.generated().is_some());
                 if keeps_value && self.retained(name).is_some() {
                     return Err(Refusal::precondition(format!(
                         "secret {name} can't become a generated secret, because an earlier value \
@@ -390,5 +390,5 @@ impl State {
 
 fn take_data(secret: &mut Secret) -> Wiped {
     let spec = secret.spec.as_mut();
-    Wiped::new(spec.map(|it| take(&mut it.data)).unwrap_or_default())
+    Wiped::new(spec.map(|spec| take(&mut spec.data)).unwrap_or_default())
 }

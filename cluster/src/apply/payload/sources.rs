@@ -58,9 +58,10 @@ impl State {
                 stamp.updated(old.meta.as_ref())
             }
         };
-        let old_credential = old.and_then(|it| Some(&it.vault.as_ref()?.secret_id));
-        let new_credential = source.vault.as_ref().map(|it| &it.secret_id);
-        let erases = old_credential.is_some_and(|it| !it.is_empty() && Some(it) != new_credential);
+        let old_credential = old.and_then(|source| Some(&source.vault.as_ref()?.secret_id));
+        let new_credential = source.vault.as_ref().map(|source| &source.secret_id);
+        let erases = old_credential
+            .is_some_and(|credential| !credential.is_empty() && Some(credential) != new_credential);
         (self.sources.sources).insert(source.name.clone(), Arc::new(source));
         Ok(erasure(erases))
     }
@@ -97,7 +98,7 @@ impl State {
         self.require_level(SOURCES_LEVEL, "a sealing or login key")?;
         let mut keys = op.keys.ok_or(Refusal::missing("keys"))?;
         let old = self.sources.keys.as_deref();
-        if keys.version != old.map_or(0, |it| it.version) {
+        if keys.version != old.map_or(0, |keys| keys.version) {
             return Err(Refusal::Stale);
         }
         let erases = old.is_some_and(|old| {
@@ -113,11 +114,11 @@ impl State {
     pub(in crate::apply) fn mark_formerly_generated(&mut self) -> Vec<Change> {
         let marked: Vec<_> = self
             .secrets()
-            .filter_map(|it| self.with_generated_marks(it))
+            .filter_map(|secret| self.with_generated_marks(secret))
             .collect();
         marked
             .into_iter()
-            .map(|it| self.set_secret(it, None))
+            .map(|secret| self.set_secret(secret, None))
             .collect()
     }
 
@@ -127,7 +128,7 @@ impl State {
         let has_first_origin = secret
             .origin
             .as_ref()
-            .is_some_and(|it| it.changed_at.is_none());
+            .is_some_and(|origin| origin.changed_at.is_none());
         // A secret can't have used the driver while a value was retained under its name.
         let is_shadowing = self.retained(secret_name(secret)).is_some();
         if has_first_origin || secret.uses_generate() || is_shadowing || secret.history.is_none() {
@@ -157,7 +158,7 @@ impl State {
             self.check_retention_limit(&retained.name)?;
         }
         let effect = self.remove_payload(PayloadId::secret(id))?;
-        let retained = retained.map(|it| (it.name.to_ascii_lowercase(), it));
+        let retained = retained.map(|retained| (retained.name.to_ascii_lowercase(), retained));
         self.sources.retained.extend(retained);
         Ok(effect)
     }
@@ -166,12 +167,12 @@ impl State {
         let stored = self
             .secrets
             .get(id)
-            .filter(|it| it.object.has_generated_values())?;
+            .filter(|secret| secret.object.has_generated_values())?;
         let secret = &stored.object;
         let annotations = self.payload_annotations(PayloadId::secret(id));
         let stack = annotations
             .filter(|_| self.has_safe_secrets())
-            .and_then(|it| it.labels.get(STACK_LABEL));
+            .and_then(|annotations| annotations.labels.get(STACK_LABEL));
         let mut retained = Retained {
             name: secret_name(secret).to_owned(),
             data: stored.data.clone(),
@@ -185,7 +186,7 @@ impl State {
         if let Some(history) = &mut retained.history {
             history
                 .versions
-                .retain(|it| secret.is_generated_version(it.number));
+                .retain(|version| secret.is_generated_version(version.number));
             for record in &mut history.versions {
                 record.trials.clear();
                 record.is_guessed &= !(secret.uses_generate() && record.number == history.present);
@@ -240,7 +241,7 @@ impl State {
     ) -> Result<Effect, Refusal> {
         let until = self
             .retained(&op.name)
-            .map(|it| self.retained_until(it.removed_at));
+            .map(|retained| self.retained_until(retained.removed_at));
         if op.only_if_expired && until.is_none_or(|until| until > stamp.time.seconds) {
             return Err(Refusal::Stale);
         }

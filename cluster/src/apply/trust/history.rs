@@ -30,7 +30,7 @@ impl State {
         if self.feature_level() >= REVOCATION_LEVEL {
             let is_released = floor::must_release(self);
             // A key holder may also have lost trust before the cluster reached this level.
-            let has_lost_holder = history.holders.iter().any(|it| !holders.contains(it));
+            let has_lost_holder = history.holders.iter().any(|id| !holders.contains(id));
             if mem::take(&mut history.is_floor_due)
                 || has_lost_holder
                 || history.floor == 0

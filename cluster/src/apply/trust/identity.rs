@@ -17,7 +17,7 @@ impl State {
     ) -> Result<Effect, Refusal> {
         self.require_level(IDENTITY_LEVEL, "a service identity")?;
         let new = op.authority;
-        let new = new.filter(|it| it.root.is_some() && it.jwt_key.is_some());
+        let new = new.filter(|ca| ca.root.is_some() && ca.jwt_key.is_some());
         let mut new = new.ok_or(Refusal::missing("the identity root or token key"))?;
         let old = self.identity_authority();
         if new.version != old.map_or(0, |old| old.version) {

@@ -72,11 +72,11 @@ impl State {
         let tokens = self
             .join_tokens
             .values()
-            .filter(|it| it.root_hash == root_hash);
+            .filter(|token| token.root_hash == root_hash);
         let tokens = Vec::from_iter(tokens.cloned());
         tokens
             .iter()
-            .flat_map(|it| self.revoke_token(it, stamp))
+            .flat_map(|token| self.revoke_token(token, stamp))
             .collect()
     }
 

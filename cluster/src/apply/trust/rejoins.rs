@@ -35,7 +35,8 @@ impl State {
         let may_rejoin = may_rejoin_with(&node, &op.presented_serial)
             || unused_key(self, &node.id, &op.presented_serial).is_some()
             || (node.return_approval.is_some() && may_have_lost_record(self, &op.presented_serial));
-        let is_expected = known.map_or(is_approved_worker, |it| it.serial == op.expected_serial);
+        let is_expected =
+            known.map_or(is_approved_worker, |cert| cert.serial == op.expected_serial);
         if !is_expected || !(may_rejoin || is_approved_worker) {
             return Err(Refusal::Stale);
         }
@@ -48,7 +49,7 @@ impl State {
         self.admit_rejoin(&node, &op.presented_serial, &asked, stamp)?;
         let mut new = Node::clone(&node);
         // The presented certificate stays valid until the new one is in use.
-        if let Some(known) = known.filter(|it| it.serial == op.presented_serial) {
+        if let Some(known) = known.filter(|cert| cert.serial == op.presented_serial) {
             new.in_use = Some(presented(known, stamp));
         }
         new.last_return = Some(LastReturn {

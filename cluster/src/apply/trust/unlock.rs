@@ -69,7 +69,7 @@ impl State {
         self.require_level(REVOCATION_LEVEL, "acknowledging an unlock key change")?;
         let old = self
             .cluster()
-            .filter(|it| unlock_key::epoch(it) == op.epoch);
+            .filter(|cluster| unlock_key::epoch(cluster) == op.epoch);
         let mut new = Cluster::clone(old.ok_or(Refusal::Stale)?);
         new.key_change_unacknowledged = false;
         Ok(self.set_cluster(new).into())

@@ -59,7 +59,7 @@ impl<'a> ImageReference<'a> {
     /// Returns the registry's `host[:port]`. Every name for Docker Hub becomes `docker.io`.
     #[must_use]
     pub fn registry(&self) -> &'a str {
-        let domain = self.domain.filter(|it| *it != "index.docker.io");
+        let domain = self.domain.filter(|domain| *domain != "index.docker.io");
         domain.unwrap_or("docker.io")
     }
 

@@ -57,14 +57,16 @@ pub(super) fn plan(view: &View<'_>, service: &Service, draft: &mut Draft<'_>) {
     let spec = service.spec().task.as_ref();
     let engine = spec.map(|spec| filter::EngineRequirements::from_spec(spec, view.state));
     let is_skipped = |node: &Node| {
-        engine.as_ref().is_some_and(|it| !it.are_met_by(node))
+        engine
+            .as_ref()
+            .is_some_and(|requirements| !requirements.are_met_by(node))
             && (view.state.tasks_of_node(&node.id))
-                .any(|it| it.service_id == service.id && is_wanted(it))
+                .any(|task| task.service_id == service.id && is_wanted(task))
     };
     let takes_new = |place: &Place| match place {
-        Place::Node(id) => view
-            .node(id)
-            .is_some_and(|it| takes_new_tasks(it) && is_eligible(service, it) && !is_skipped(it)),
+        Place::Node(id) => view.node(id).is_some_and(|node| {
+            takes_new_tasks(node) && is_eligible(service, node) && !is_skipped(node)
+        }),
         Place::Slot(_) => false,
     };
     for node in view.state.nodes() {
@@ -99,10 +101,10 @@ pub(in crate::plan) fn is_eligible(service: &Service, node: &Node) -> bool {
 /// Changes to such a node don't affect its task until it's active again.
 fn is_frozen(service: &Service, node: &Node, slot: &Slot<'_>) -> bool {
     let wanted = service.spec().task.as_ref();
-    let own = slot.tasks.last().and_then(|it| it.spec.as_ref());
+    let own = slot.tasks.last().and_then(|task| task.spec.as_ref());
     has_availability(node, Availability::Pause)
         && can_keep_tasks(node)
-        && own.map(|it| &it.placement) == wanted.map(|it| &it.placement)
+        && own.map(|spec| &spec.placement) == wanted.map(|spec| &spec.placement)
 }
 
 /// Stops the tasks on a node that is currently ineligible.

@@ -85,9 +85,8 @@ impl<'a> View<'a> {
     /// an update, so that includes a task that is waiting for its restart.
     fn outdated<'t>(&self, service: &Service, slot: &SlotState<'t>) -> Option<&'t Task> {
         match *slot {
-            SlotState::Held { current, stale } => {
-                stale.filter(|_| current.is_none_or(|it| observed_state(it) == TaskState::Pending))
-            }
+            SlotState::Held { current, stale } => stale
+                .filter(|_| current.is_none_or(|task| observed_state(task) == TaskState::Pending)),
             SlotState::Due { at, last } => {
                 (at > self.now && self.runs_again(service, last)).then_some(last)
             }
@@ -176,7 +175,7 @@ pub(super) fn tasks_awaiting_restart<'a>(
     let is_global = matches!(service.spec().mode, Some(Mode::Global(_)));
     let tasks = state
         .tasks_of_service(&service.id)
-        .map(|it| &**it)
+        .map(|task| &**task)
         .filter(|_| !is_job(service));
     let slots = slot::slots_of(tasks, |task| {
         if is_global {
@@ -186,7 +185,7 @@ pub(super) fn tasks_awaiting_restart<'a>(
         }
     });
     let awaiting = slots.values().filter_map(|slot| {
-        let last = *slot.tasks.last().filter(|it| exited_on_its_own(it))?;
+        let last = *slot.tasks.last().filter(|task| exited_on_its_own(task))?;
         let view = View {
             state,
             now: status_time(last)?,
@@ -310,7 +309,7 @@ fn maintain(
             }
             SlotState::Due { .. } | SlotState::Ended(_) => {}
         }
-        let needed = rollout.iter().flat_map(|it| it.evidence(slot));
+        let needed = rollout.iter().flat_map(|rollout| rollout.evidence(slot));
         let (needed, changes) = (needed.collect(), &mut draft.changes);
         if let Some(at) = reaper::trim_history(
             view.state,

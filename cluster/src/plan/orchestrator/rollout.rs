@@ -60,8 +60,8 @@ impl<'a> Rollout<'a> {
     /// Returns the task with which the rollout replaced the slot's old task. With `start-first`,
     /// that can take several attempts.
     pub(super) fn turn<'t>(&self, slot: &Slot<'t>) -> Option<&'t Task> {
-        let own = (self.attempts(slot)).filter(|it| it.origin() != TaskOrigin::Vacancy);
-        own.min_by_key(|it| it.running_since.is_none())
+        let own = (self.attempts(slot)).filter(|task| task.origin() != TaskOrigin::Vacancy);
+        own.min_by_key(|task| task.running_since.is_none())
     }
 
     /// Returns when the delay after a slot's turn ends. It begins when the new task starts running,
@@ -101,7 +101,7 @@ impl<'a> Rollout<'a> {
         slot: &Slot<'t>,
         since: OffsetDateTime,
     ) -> Option<&'t Task> {
-        let turn = self.turn(slot).filter(|it| self.is_failure(it))?;
+        let turn = self.turn(slot).filter(|task| self.is_failure(task))?;
         ((since..=self.delay_end(slot)?).contains(&status_time(turn)?)).then_some(turn)
     }
 
@@ -109,7 +109,8 @@ impl<'a> Rollout<'a> {
     fn is_failure(&self, task: &Task) -> bool {
         let (view, service) = (self.view, self.service);
         // Rolling back a secret resolves a failure, unless the new spec may have caused the failure.
-        let is_new_spec = (service.update_status.as_ref()).is_some_and(|it| !it.versions_only)
+        let is_new_spec = (service.update_status.as_ref())
+            .is_some_and(|status| !status.versions_only)
             && view.state.records_version_history();
         self.monitors(task)
             && exited_on_its_own(task)

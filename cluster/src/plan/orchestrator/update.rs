@@ -72,7 +72,9 @@ pub(super) fn plan(
         };
     }
     // A paused node keeps its tasks and is skipped.
-    let mut open = settled.iter().filter(|it| takes_new(&it.slot.place));
+    let mut open = settled
+        .iter()
+        .filter(|settled| takes_new(&settled.slot.place));
     match service.update_status.as_ref().map(UpdateStatus::state) {
         // Stay paused until either the service or the faulty secret or config changes.
         Some(State::Paused | State::RollbackPaused) => {
@@ -82,7 +84,7 @@ pub(super) fn plan(
                 open.for_each(|one| revive(view, service, one, draft));
             }
         }
-        _ if open.any(|it| view.outdated(service, &it.standing).is_some()) => {
+        _ if open.any(|settled| view.outdated(service, &settled.standing).is_some()) => {
             start(view, service, settled, draft);
         }
         _ => {}
@@ -103,7 +105,8 @@ fn revive(view: &View<'_>, service: &Service, one: &Settled<'_>, draft: &mut Dra
 /// Returns true if a paused update should restart: a secret or config changed after the service did
 /// and requires replacing a task, and no task with an outdated spec is still running.
 fn has_new_versions(view: &View<'_>, service: &Service, settled: &[Settled<'_>]) -> bool {
-    let outdated = || (settled.iter()).filter_map(|it| view.outdated(service, &it.standing));
+    let outdated =
+        || (settled.iter()).filter_map(|settled| view.outdated(service, &settled.standing));
     outdated().any(|task| view.matches_spec(service, task))
         && outdated().all(|task| is_final(task) || view.matches_spec(service, task))
         && versions::resumes_update(view.state, service)
@@ -214,7 +217,8 @@ fn progress<'a>(rollout: &Rollout<'_>, one: &Settled<'a>, is_open: bool) -> Prog
     let has_exited = || {
         let is_withdrawn = |task| versions::held_withdrawn_version(view.state, task);
         rollout.first_failure(&one.slot).is_some()
-            || (rollout.attempts(&one.slot)).any(|it| exited_on_its_own(it) && !is_withdrawn(it))
+            || (rollout.attempts(&one.slot))
+                .any(|task| exited_on_its_own(task) && !is_withdrawn(task))
     };
     match one.standing {
         SlotState::Held {
@@ -275,7 +279,8 @@ fn progress<'a>(rollout: &Rollout<'_>, one: &Settled<'a>, is_open: bool) -> Prog
 /// Returns the latest failure if the failure ratio is exceeded. Each slot counts at most once.
 fn decisive_failure<'a>(rollout: &Rollout<'_>, settled: &[Settled<'a>]) -> Option<&'a Task> {
     let Rollout { view, service, .. } = *rollout;
-    let is_last_batch = (settled.iter()).all(|it| view.outdated(service, &it.standing).is_none());
+    let is_last_batch =
+        (settled.iter()).all(|settled| view.outdated(service, &settled.standing).is_none());
     let turns = settled.iter().filter_map(|one| rollout.turn(&one.slot));
     let last_batch_at = turns.map(created_at).max().filter(|_| is_last_batch);
     let failure = |slot| {
@@ -370,7 +375,7 @@ fn start(view: &View<'_>, service: &Service, settled: &[Settled<'_>], draft: &mu
         completed_at: None,
         message: "update in progress".to_owned(),
         versions_only: (settled.iter())
-            .filter_map(|it| view.outdated(service, &it.standing))
+            .filter_map(|settled| view.outdated(service, &settled.standing))
             .all(|task| view.matches_spec(service, task)),
     };
     record_update_status(service, status, false, draft);
@@ -382,11 +387,11 @@ fn complete(rollout: &Rollout<'_>, draft: &mut Draft<'_>) {
     let was_undone = service
         .update_status
         .as_ref()
-        .is_some_and(|it| it.versions_only)
-        && tasks.any(|it| {
-            created_at(it) >= rollout.started_at
-                && exited_on_its_own(it)
-                && crate::versions::held_versions(view.state, it).any(|(history, held)| {
+        .is_some_and(|status| status.versions_only)
+        && tasks.any(|task| {
+            created_at(task) >= rollout.started_at
+                && exited_on_its_own(task)
+                && crate::versions::held_versions(view.state, task).any(|(history, held)| {
                     held.number == history.requested() && held.number != history.present
                 })
         });
@@ -433,12 +438,12 @@ fn replace_slot_task(rollout: &Rollout<'_>, slot: &Slot<'_>, old: &Task, draft: 
         _ if is_final(old) => TaskOrigin::UpdateOfEnded,
         _ => TaskOrigin::Update,
     };
-    let wanted = || slot.tasks.iter().filter(|it| is_wanted(it));
+    let wanted = || slot.tasks.iter().filter(|task| is_wanted(task));
     // If one of the slot's tasks has no node already, there is no place for an additional task.
     let start_first = rollout.config.order() == Order::StartFirst
-        && wanted().all(|it| observed_state(it) != TaskState::Pending);
+        && wanted().all(|task| observed_state(task) != TaskState::Pending);
     if !start_first {
-        wanted().for_each(|it| draft.changes.want(it, TaskState::Shutdown));
+        wanted().for_each(|task| draft.changes.want(task, TaskState::Shutdown));
     }
     let Rollout { view, service, .. } = *rollout;
     add_task(view, service, slot, origin, start_first, draft);

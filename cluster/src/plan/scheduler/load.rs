@@ -153,7 +153,7 @@ impl<'a> Fleet<'a> {
             if is_final(task) {
                 // Failures with an earlier spec or a rolled-back file say nothing about the node.
                 let service = state.service(&task.service_id);
-                if service.is_some_and(|it| is_current(it, task, Some(load.node)))
+                if service.is_some_and(|service| is_current(service, task, Some(load.node)))
                     && !crate::plan::versions::held_withdrawn_version(state, task)
                 {
                     load.add_ended(task, now);

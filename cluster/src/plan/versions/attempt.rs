@@ -23,7 +23,7 @@ pub(super) struct Attempt<'a> {
 impl<'a> ServiceView<'a> {
     /// Returns `None` if the task doesn't use the object, or its version isn't in the history.
     pub(super) fn attempt(&'a self, task: &'a Task, object: PayloadId<'_>) -> Option<Attempt<'a>> {
-        let object = objects_of(task).find(|it| *it == object)?;
+        let object = objects_of(task).find(|other| *other == object)?;
         let history = self.state.history(object)?;
         Some(Attempt {
             view: self,
@@ -43,7 +43,9 @@ impl<'a> ServiceView<'a> {
         &'a self,
         object: PayloadId<'_>,
     ) -> impl Iterator<Item = Attempt<'a>> {
-        let attempts = self.tasks().filter_map(move |it| self.attempt(it, object));
+        let attempts = self
+            .tasks()
+            .filter_map(move |task| self.attempt(task, object));
         attempts.filter(Attempt::is_current)
     }
 }
@@ -64,7 +66,8 @@ impl Attempt<'_> {
 
     /// Returns the version that the task, or the task that it replaced, held before.
     pub(super) fn previous(&self) -> u64 {
-        self.change().map_or(self.version.number, |it| it.previous)
+        self.change()
+            .map_or(self.version.number, |change| change.previous)
     }
 
     pub(super) fn is_change(&self) -> bool {

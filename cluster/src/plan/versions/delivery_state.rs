@@ -116,7 +116,7 @@ pub(super) fn is_reachable(state: &State, task: &Task) -> bool {
 /// An update skips a global service's tasks on paused nodes.
 pub(super) fn is_node_paused(state: &State, task: &Task) -> bool {
     let node = state.node(&task.node_id).filter(|_| task.slot == 0);
-    node.is_some_and(|it| has_availability(it, Availability::Pause))
+    node.is_some_and(|node| has_availability(node, Availability::Pause))
 }
 
 /// Returns true if the service's update is paused, and a newer version doesn't resume it.
@@ -124,7 +124,8 @@ pub(super) fn is_update_paused(state: &State, service: &Service) -> bool {
     use update_status::State::{Paused, RollbackPaused};
     let status = service.update_status.as_ref();
     let view = ServiceView::new(state, service);
-    let has_old_spec = || (view.tasks()).any(|it| is_wanted(it) && !view.has_current_spec(it));
+    let has_old_spec =
+        || (view.tasks()).any(|task| is_wanted(task) && !view.has_current_spec(task));
     status.is_some_and(|status| matches!(status.state(), Paused | RollbackPaused))
         && (!resumes_update(state, service) || has_old_spec())
 }
@@ -191,8 +192,8 @@ impl ServiceView<'_> {
     }
 
     pub(super) fn has_urgent_replacement(&self) -> bool {
-        self.live_tasks().any(|it| {
-            self.needs_urgent_replacement(it) && self.method(it) == DeliveryState::Replaced
+        self.live_tasks().any(|task| {
+            self.needs_urgent_replacement(task) && self.method(task) == DeliveryState::Replaced
         })
     }
 
@@ -217,7 +218,8 @@ impl ServiceView<'_> {
     /// Calls `test` with the history of each of a task's files, and the version that the task has.
     pub(super) fn any_file(&self, task: &Task, test: fn(&VersionHistory, u64) -> bool) -> bool {
         objects_of(task).any(|object| {
-            (self.state.history(object)).is_some_and(|it| test(it, held_version(task, object.id)))
+            (self.state.history(object))
+                .is_some_and(|history| test(history, held_version(task, object.id)))
         })
     }
 

@@ -53,7 +53,7 @@ pub(crate) fn deploy_settles_at(
         let history = state.history(object)?;
         let created_at = history
             .current()
-            .and_then(|it| it.created_at.filter(|_| it.deployed));
+            .and_then(|version| version.created_at.filter(|_| version.deployed));
         // Ignore times far in the future, which come from an incorrect clock.
         let deployed_at = opt_date_time(history.reverted_at.or(created_at).as_ref())
             .filter(|at| *at < after(now, DEPLOY_QUIET_TIME))?;
@@ -80,29 +80,29 @@ pub fn reported_update_status(
     let status = |state: UpdateState, message: String| UpdateStatus {
         state: state.into(),
         started_at: stored
-            .and_then(|it| it.started_at)
+            .and_then(|status| status.started_at)
             .or_else(|| service.meta?.updated_at),
         message,
         ..UpdateStatus::default()
     };
     // List every rejected file, because any of them may be at fault.
     let files = || view.deployed_files();
-    let failures = files().filter_map(|it| view.deploy_failure(it));
+    let failures = files().filter_map(|file| view.deploy_failure(file));
     let failures = failures.reduce(|all, next| format!("{all}\n{next}"));
     // Unless a failure is reported, a failed file is about to be retried.
     let has_retry = files().any(|(_, it)| has_failed(it));
-    let obstacle = || files().find_map(|it| view.obstacle(it, now).filter(|_| !has_retry));
+    let obstacle = || files().find_map(|file| view.obstacle(file, now).filter(|_| !has_retry));
     if let Some(message) = failures.or_else(obstacle) {
         return Some(status(UpdateState::Paused, message));
     }
-    let looks_finished = stored.is_none_or(|it| {
+    let looks_finished = stored.is_none_or(|status| {
         matches!(
-            it.state(),
+            status.state(),
             UpdateState::Completed | UpdateState::RollbackCompleted
         )
     });
     let is_under_way = || {
-        files().any(|it| view.is_undecided(it, now))
+        files().any(|file| view.is_undecided(file, now))
             || !unverified_tasks(state, service, now).is_empty()
     };
     (looks_finished && is_under_way())
@@ -119,8 +119,8 @@ pub fn unverified_tasks<'a>(
     let view = ServiceView::new(state, service);
     let open = |file: &File<'_>| view.deploy_failure(*file).is_none();
     let files = view.deployed_files().filter(open);
-    let tasks = files.flat_map(|it| view.unverified_tasks(it, now));
-    tasks.map(|it| it.id.as_str()).collect()
+    let tasks = files.flat_map(|file| view.unverified_tasks(file, now));
+    tasks.map(|task| task.id.as_str()).collect()
 }
 
 pub(super) fn has_failed(history: &VersionHistory) -> bool {
@@ -129,7 +129,8 @@ pub(super) fn has_failed(history: &VersionHistory) -> bool {
 
 impl<'a> ServiceView<'a> {
     pub(super) fn files(&self) -> impl Iterator<Item = File<'a>> {
-        objects_of_service(self.service).filter_map(|it| Some((it, self.history_to_judge(it)?)))
+        objects_of_service(self.service)
+            .filter_map(|object| Some((object, self.history_to_judge(object)?)))
     }
 
     /// Returns true if the service belongs to the stack that deploys a secret or config.
@@ -145,14 +146,14 @@ impl<'a> ServiceView<'a> {
         let updated_at = self.service.meta().updated_at;
         let is_recent = (updated_at.zip(state.last_time()))
             .is_some_and(|(at, now)| now.seconds - at.seconds <= DEPLOY_WAIT_SECS);
-        let is_safe = state.cluster().is_some_and(|it| it.safe_rollouts);
+        let is_safe = state.cluster().is_some_and(|cluster| cluster.safe_rollouts);
         let all = (is_recent && is_safe).then(|| state.versioned());
         all.into_iter().flatten().filter_map(move |object| {
             let history = state.history(object);
-            let history =
-                history.filter(|it| self.was_deployed_with(it) && self.is_in_stack(object))?;
-            let users = || ServiceView::users(state, object).filter(|it| it.uses(object));
-            (users().next().is_some() && !users().any(|it| it.is_in_stack(object)))
+            let history = history
+                .filter(|history| self.was_deployed_with(history) && self.is_in_stack(object))?;
+            let users = || ServiceView::users(state, object).filter(|view| view.uses(object));
+            (users().next().is_some() && !users().any(|view| view.is_in_stack(object)))
                 .then_some((object, history))
         })
     }
@@ -177,7 +178,9 @@ impl<'a> ServiceView<'a> {
             } else {
                 !is_job(self.service)
             };
-            let is_safe = history.version(history.last).is_none_or(|it| it.is_safe());
+            let is_safe = history
+                .version(history.last)
+                .is_none_or(|version| version.is_safe());
             history.deployed_in != 0 && is_safe && is_relevant && self.is_in_stack(object)
         })
     }
@@ -201,7 +204,9 @@ impl<'a> ServiceView<'a> {
         };
         // The caller may not be allowed to see other services' tasks.
         let failed = last.failed_task();
-        let reason = if failed.is_some_and(|it| it.service_name == service_name(self.service)) {
+        let reason = if failed
+            .is_some_and(|rejection| rejection.service_name == service_name(self.service))
+        {
             &last.problem
         } else {
             "another service's task failed with it"
@@ -227,7 +232,9 @@ impl<'a> ServiceView<'a> {
         // If the leader is about to reject the version, the client waits for that result.
         let casualty = (self.casualty(object, now))
             .filter(|_| pending_rejection(self.state, object).is_none());
-        if let Some(casualty) = casualty.filter(|it| it.is_on_trial() && it.worked_before()) {
+        if let Some(casualty) =
+            casualty.filter(|attempt| attempt.is_on_trial() && attempt.worked_before())
+        {
             let reason = casualty.describe_casualty();
             return Some(format!("{kind} {name} has changed, but {reason}"));
         }
@@ -241,7 +248,7 @@ impl<'a> ServiceView<'a> {
         let mut tasks = self.live_tasks();
         let is_relevant = self.was_deployed_with(history) || self.is_undecided(file, now);
         tasks.find(|task| {
-            is_relevant && objects_of(task).any(|it| it == object) && is_blocked(task)
+            is_relevant && objects_of(task).any(|other| other == object) && is_blocked(task)
         })?;
         Some(format!(
             "some tasks can't get the new version of {kind} {name}; run `waxseal {kind} ps {name}` \
@@ -251,7 +258,7 @@ impl<'a> ServiceView<'a> {
 
     pub(super) fn has_current_spec(&self, task: &Task) -> bool {
         let node = self.state.node(&task.node_id);
-        is_current(self.service, task, node.map(|it| &**it))
+        is_current(self.service, task, node.map(|node| &**node))
     }
 
     /// Returns true if a file is on trial, or if the leader is about to reject or retry it. An
@@ -259,12 +266,13 @@ impl<'a> ServiceView<'a> {
     fn is_undecided(&self, file: File<'_>, now: OffsetDateTime) -> bool {
         let (object, history) = file;
         if !self.uses(object) {
-            return (ServiceView::judges(self.state, object).filter(|it| !is_job(it.service))).any(
-                |it| it.is_undecided(file, now) || !it.unverified_tasks(file, now).is_empty(),
-            );
+            return (ServiceView::judges(self.state, object).filter(|view| !is_job(view.service)))
+                .any(|view| {
+                    view.is_undecided(file, now) || !view.unverified_tasks(file, now).is_empty()
+                });
         }
         has_failed(history)
-            || (history.current()).is_some_and(|it| self.is_on_trial(object, it))
+            || (history.current()).is_some_and(|version| self.is_on_trial(object, version))
             || self.blamed(Attempt::is_current).contains_key(object.id)
             || !self.unjudged_exits(object).is_empty()
     }
@@ -272,18 +280,18 @@ impl<'a> ServiceView<'a> {
     fn unverified_tasks(&self, file: File<'_>, now: OffsetDateTime) -> Vec<&'a Task> {
         let is_undecided = self.is_undecided(file, now);
         self.live_tasks()
-            .filter(|it| is_undecided || self.is_unverified(it, file, now))
+            .filter(|task| is_undecided || self.is_unverified(task, file, now))
             .collect()
     }
 
     fn is_unverified(&self, task: &Task, file: File<'_>, now: OffsetDateTime) -> bool {
         let (object, history) = file;
-        if !objects_of(task).any(|it| it == object) {
+        if !objects_of(task).any(|other| other == object) {
             return false;
         }
         if observed_state(task) != TaskState::Running {
             return last_received_change(self.state, task, object.id)
-                .is_some_and(|it| it.previous != history.present);
+                .is_some_and(|change| change.previous != history.present);
         }
         match delivery_state(self.state, task, object) {
             DeliveryState::InPlace | DeliveryState::Replaced => true,

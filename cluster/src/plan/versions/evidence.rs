@@ -88,7 +88,7 @@ pub(super) fn recent_exit(task: &Task, at: Option<OffsetDateTime>) -> Option<Tas
 
 fn always_restarts(task: &Task) -> bool {
     let restart = task.spec().restart.as_ref();
-    restart.is_none_or(|it| it.condition() == Condition::Any)
+    restart.is_none_or(|policy| policy.condition() == Condition::Any)
 }
 
 impl Attempt<'_> {
@@ -129,21 +129,22 @@ impl Attempt<'_> {
     /// Returns false if the task's replica was already failing when the version arrived.
     pub(super) fn worked_before(&self) -> bool {
         let streak = self.view.streak(self.task, self.changed_at());
-        streak.is_none_or(|it| !it.predates(self.version))
+        streak.is_none_or(|streak| !streak.predates(self.version))
     }
 
     /// Returns true if a crash may have another cause, and a restart will soon show that. The task was
     /// on trial when its files changed, or it followed a failure and didn't crash right at its start.
     fn has_other_cause(&self) -> bool {
         let restart = self.task.spec().restart.as_ref();
-        let restarts_soon = restart.is_none_or(|it| {
-            it.condition() != Condition::None
-                && it.max_attempts == 0
-                && (it.delay).is_none_or(|delay| clamped_duration(&delay) <= MAX_RESTART_WAIT)
+        let restarts_soon = restart.is_none_or(|policy| {
+            policy.condition() != Condition::None
+                && policy.max_attempts == 0
+                && (policy.delay).is_none_or(|delay| clamped_duration(&delay) <= MAX_RESTART_WAIT)
         });
         let at = (self.changed_at()).or(status_time(self.task).filter(|_| !self.ended_early()));
         let follows_failure = recent_exit(self.task, at) == Some(TaskState::Failed);
-        restarts_soon && (self.change().is_some_and(|it| it.interrupts_trial) || follows_failure)
+        restarts_soon
+            && (self.change().is_some_and(|change| change.interrupts_trial) || follows_failure)
     }
 
     pub(super) fn has_completed(&self) -> bool {
@@ -164,12 +165,13 @@ impl Attempt<'_> {
         // it, or if the version reached a running replica. In the second case, the exit is normal
         // if earlier tasks completed and the node reports that the container wasn't unhealthy.
         let is_restart = task.contents().predecessor_exit() == TaskState::Failed;
-        let was_running = (self.change()).is_some_and(|it| it.at.is_some() || !is_restart);
+        let was_running = (self.change()).is_some_and(|change| change.at.is_some() || !is_restart);
         let is_known = exit_health(task) != ExitHealth::Unknown;
         let is_excused = is_known && view.tasks_complete(self.version);
         let may_be_unhealthy = is_restart && !is_known && !health_check_time(task).is_zero();
-        let is_outlasted = view.tasks().any(|it| {
-            observed_state(it) == TaskState::Running && Some(created_at(it)) < self.version.began()
+        let is_outlasted = view.tasks().any(|task| {
+            observed_state(task) == TaskState::Running
+                && Some(created_at(task)) < self.version.began()
         });
         is_safe && (was_running && !is_excused || may_be_unhealthy || is_outlasted)
     }
@@ -191,10 +193,10 @@ impl ServiceView<'_> {
     /// this version.
     pub(super) fn tasks_complete(&self, version: &VersionRecord) -> bool {
         is_job(self.service)
-            || self.tasks().any(|it| {
-                outcome(it) == Outcome::Completed
-                    && status_time(it) < version.began()
-                    && !held_versions(self.state, it).any(|(_, held)| held.is_rejected())
+            || self.tasks().any(|task| {
+                outcome(task) == Outcome::Completed
+                    && status_time(task) < version.began()
+                    && !held_versions(self.state, task).any(|(_, held)| held.is_rejected())
             })
     }
 }

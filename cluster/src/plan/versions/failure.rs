@@ -32,11 +32,12 @@ type Blamed<'a> = BTreeMap<&'a str, (Attempt<'a>, OnFailure)>;
 pub(crate) fn awaits_verdict(state: &State, task: &Task) -> bool {
     let view = ServiceView::from_task(state, task).filter(|_| exited_on_its_own(task));
     view.is_some_and(|view| {
-        view.attempts(task).any(|it| {
-            (it.blame().is_some() && it.can_be_rejected() || view.is_unjudged(task, it.object))
+        view.attempts(task).any(|attempt| {
+            (attempt.blame().is_some() && attempt.can_be_rejected()
+                || view.is_unjudged(task, attempt.object))
                 && state
-                    .services_using(it.object)
-                    .any(|it| it == view.service.id)
+                    .services_using(attempt.object)
+                    .any(|id| id == view.service.id)
         })
     })
 }
@@ -100,7 +101,7 @@ fn rollback(blamed: &Blamed<'_>, select: fn(&Attempt<'_>) -> bool) -> Option<Vec
 impl<'a> ServiceView<'a> {
     /// Rejects blamed versions that are no longer current.
     pub(super) fn reject_earlier_versions(&self) -> Option<Op> {
-        let blamed = self.blamed(|it| !it.is_current() && it.can_be_rejected());
+        let blamed = self.blamed(|attempt| !attempt.is_current() && attempt.can_be_rejected());
         command((blamed.values()).map(|(it, _)| it.reject(Change::Reject(it.version.number))))
     }
 
@@ -114,12 +115,13 @@ impl<'a> ServiceView<'a> {
         }
         // Safe rollouts are rolled back even if the task also received an unrelated change that
         // can't be, such as a version selected after a restore.
-        let is_safe =
-            |it: &Attempt<'_>| it.version.number == it.history.last && it.version.is_safe();
+        let is_safe = |attempt: &Attempt<'_>| {
+            attempt.version.number == attempt.history.last && attempt.version.is_safe()
+        };
         let changes = rollback(&blamed, |_| true).or_else(|| rollback(&blamed, is_safe));
         let mut changes = changes.unwrap_or_default();
         for (id, (attempt, _)) in &blamed {
-            if attempt.can_be_rejected() && changes.iter().all(|it| it.object_id != *id) {
+            if attempt.can_be_rejected() && changes.iter().all(|change| change.object_id != *id) {
                 changes.push(attempt.reject(Change::Pause(true)));
             }
         }
@@ -128,10 +130,12 @@ impl<'a> ServiceView<'a> {
 
     /// Returns one blamed attempt per object, from the attempts that `is_relevant` selects.
     pub(super) fn blamed(&'a self, is_relevant: impl Fn(&Attempt<'a>) -> bool) -> Blamed<'a> {
-        let exited = self.tasks().filter(|it| exited_on_its_own(it));
-        let attempts = exited.flat_map(|it| self.attempts(it)).filter(is_relevant);
+        let exited = self.tasks().filter(|task| exited_on_its_own(task));
+        let attempts = exited
+            .flat_map(|task| self.attempts(task))
+            .filter(is_relevant);
         attempts
-            .filter_map(|it| Some((it.object.id, (it, it.blame()?))))
+            .filter_map(|attempt| Some((attempt.object.id, (attempt, attempt.blame()?))))
             .collect()
     }
 
@@ -154,7 +158,7 @@ impl<'a> Attempt<'a> {
             || version.is_safe()
             || self.follows_service_rollback();
         let window = Duration::seconds(ROLLBACK_WINDOW_SECS).saturating_add(self.period());
-        let is_late = status_time(self.task) > version.began().map(|it| after(it, window));
+        let is_late = status_time(self.task) > version.began().map(|at| after(at, window));
         let action = match view.rules.mode {
             _ if !is_late => view.on_failure(self.object, version),
             Mode::Pin => OnFailure::Continue,
@@ -172,13 +176,13 @@ impl<'a> Attempt<'a> {
     /// Returns true if the service's `failure_action: rollback` applies to a file of its stack.
     fn follows_service_rollback(&self) -> bool {
         let view = self.view;
-        (view.update_config()).is_some_and(|it| it.failure_action() == FailureAction::Rollback)
+        (view.update_config()).is_some_and(|config| config.failure_action() == FailureAction::Rollback)
             && self.version.deployed
             // Otherwise, the next deploy couldn't retry the file.
             && self.history.deployed_in != 0
             && !self.version.is_rejected()
             && !view.has_label("failure-action")
-            && ServiceView::users(view.state, self.object).all(|it| it.is_in_stack(self.object))
+            && ServiceView::users(view.state, self.object).all(|view| view.is_in_stack(self.object))
     }
 
     pub(super) fn can_be_rejected(&self) -> bool {
@@ -193,9 +197,10 @@ impl<'a> Attempt<'a> {
         let group = move |id: &str| state.group_of(state.secret(id)?);
         state.versioned().filter_map(move |object| {
             let history = self.view.history_to_judge(object)?;
-            let version = (history.current()).filter(|it| it.began() == self.version.began())?;
+            let version =
+                (history.current()).filter(|version| version.began() == self.version.began())?;
             let is_related = version.rollout() == Rollout::Safe
-                || group(self.object.id).is_some_and(|it| Some(it) == group(object.id));
+                || group(self.object.id).is_some_and(|other| Some(other) == group(object.id));
             (object.kind == self.object.kind && is_related && self.can_be_rejected()).then_some(
                 Attempt {
                     object,

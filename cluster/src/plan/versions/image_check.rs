@@ -24,7 +24,7 @@ pub fn image_check_problem<'a>(
     task: &'a Task,
     object: PayloadId<'_>,
 ) -> Option<&'a str> {
-    let check = stored_check(task).filter(|it| !it.problem.is_empty())?;
+    let check = stored_check(task).filter(|check| !check.problem.is_empty())?;
     let view = ServiceView::from_task(state, task)?;
     let is_current = wanted_version(task, object.id) == state.current_version(object);
     (is_current && view.needs_image_check(task, object)).then_some(&check.problem)
@@ -35,7 +35,7 @@ impl<'a> ServiceView<'a> {
     pub(super) fn awaits_image_check(&self, task: &Task) -> bool {
         stored_check(task).is_none()
             && !is_final(task)
-            && objects_of(task).any(|it| self.needs_image_check(task, it))
+            && objects_of(task).any(|object| self.needs_image_check(task, object))
     }
 
     /// Returns true if a task exited with an object's current version before its image was looked
@@ -50,8 +50,10 @@ impl<'a> ServiceView<'a> {
     pub(super) fn unjudged_exits(&self, object: PayloadId<'_>) -> Vec<&'a Task> {
         let users = self
             .tasks()
-            .filter(|task| objects_of(task).any(|it| it == object));
-        users.filter(|it| self.is_unjudged(it, object)).collect()
+            .filter(|task| objects_of(task).any(|other| other == object));
+        users
+            .filter(|task| self.is_unjudged(task, object))
+            .collect()
     }
 
     /// Returns true if a rollout needs a task's lookup now. A lookup that failed is repeated for as
@@ -72,10 +74,11 @@ impl<'a> ServiceView<'a> {
             version.is_safe()
                 && !self.overrides("monitor", version)
                 && (self.is_on_trial(object, version)
-                    || change().is_some_and(|it| it.previous != version.number))
+                    || change().is_some_and(|change| change.previous != version.number))
         };
         let history = self.state.history(object);
-        (history.and_then(|it| it.version(wanted_version(task, object.id)))).is_some_and(is_watched)
+        (history.and_then(|history| history.version(wanted_version(task, object.id))))
+            .is_some_and(is_watched)
             && (!is_final(task) || exited_on_its_own(task))
             && has_unreported_check(self.state, task)
     }

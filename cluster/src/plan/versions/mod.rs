@@ -96,7 +96,7 @@ pub fn plan_versions(state: &State, contacts: Contacts<'_>, now: OffsetDateTime)
     let all = || services.iter();
     let change = (all().find_map(ServiceView::reject_earlier_versions))
         .or_else(|| all().find_map(ServiceView::reject_current_versions))
-        .or_else(|| all().find_map(|it| it.retry_deployed_versions(now, &mut plan)));
+        .or_else(|| all().find_map(|view| view.retry_deployed_versions(now, &mut plan)));
     if let Some(change) = change {
         plan.ops.push(change);
         return plan;
@@ -142,7 +142,7 @@ struct ServiceView<'a> {
 impl<'a> ServiceView<'a> {
     fn new(state: &'a State, service: &'a Service) -> ServiceView<'a> {
         // Invalid labels are rejected when they are set, but older services may have them.
-        let rules = service.spec.iter().find_map(|it| parse_labels(it).ok());
+        let rules = service.spec.iter().find_map(|spec| parse_labels(spec).ok());
         ServiceView {
             state,
             service,
@@ -170,20 +170,21 @@ impl<'a> ServiceView<'a> {
     /// Returns the services whose specs use an object, and whose failures may reject its versions.
     fn judges(state: &'a State, object: PayloadId<'a>) -> impl Iterator<Item = Self> {
         let users = Self::users(state, object);
-        users.filter(move |it| it.uses(object) && it.history_to_judge(object).is_some())
+        users.filter(move |view| view.uses(object) && view.history_to_judge(object).is_some())
     }
 
     fn uses(&self, object: PayloadId<'_>) -> bool {
-        objects_of_service(self.service).any(|it| it == object)
+        objects_of_service(self.service).any(|other| other == object)
     }
 
     fn tasks(&self) -> impl Iterator<Item = &'a Task> + use<'a> {
-        (self.state.tasks_of_service(&self.service.id)).map(|it| &**it)
+        (self.state.tasks_of_service(&self.service.id)).map(|task| &**task)
     }
 
     /// Returns the tasks that are meant to run and haven't terminated.
     fn live_tasks(&self) -> impl Iterator<Item = &'a Task> + use<'a> {
-        self.tasks().filter(|it| is_wanted(it) && !is_final(it))
+        self.tasks()
+            .filter(|task| is_wanted(task) && !is_final(task))
     }
 
     /// Requests a switch to the current versions for all tasks that aren't running yet, and for the

@@ -26,7 +26,7 @@ use crate::{
 /// for a check that doesn't exist.
 pub(super) fn health_check_time(task: &Task) -> Duration {
     let time = |millis: u64| Duration::milliseconds(millis.try_into().unwrap_or(i64::MAX));
-    let known = match report_of(task).map_or(0, |it| it.health_check_millis) {
+    let known = match report_of(task).map_or(0, |report| report.health_check_millis) {
         0 => declared_check_time(task),
         millis => time(millis),
     };
@@ -76,7 +76,7 @@ pub fn monitoring_left(
 impl ServiceView<'_> {
     pub(super) fn has_label(&self, rule: &str) -> bool {
         let mut labels = self.service.spec().annotations().labels.keys();
-        labels.any(|it| it.strip_prefix("waxseal.secrets.") == Some(rule))
+        labels.any(|label| label.strip_prefix("waxseal.secrets.") == Some(rule))
     }
 
     /// Returns true if the service's own setting for a rule, such as `monitor`, applies to a
@@ -110,7 +110,9 @@ impl ServiceView<'_> {
             // An engine reports an unhealthy container only after it has stopped the container.
             period = (period.saturating_add(health)).saturating_add(stop_grace_period(task));
         }
-        let update = self.update_config().and_then(|it| it.monitor.as_ref());
+        let update = self
+            .update_config()
+            .and_then(|config| config.monitor.as_ref());
         let update = update.filter(|_| is_new && !self.has_label("monitor"));
         period.max(update.map_or(Duration::ZERO, clamped_duration))
     }
@@ -141,7 +143,7 @@ impl Attempt<'_> {
         // An election can delay the failure report, so also check the node's own timestamps.
         let by_node = || {
             let confirmed_at = self.task.contents.as_ref()?.confirmed_at;
-            self.change()?.at.filter(|it| Some(*it) == confirmed_at)?;
+            self.change()?.at.filter(|at| Some(*at) == confirmed_at)?;
             let written = opt_date_time(report_of(self.task)?.at.as_ref())?;
             let exited = opt_date_time(self.task.status().timestamp.as_ref())?;
             Some((written..=after(written, self.period())).contains(&exited))

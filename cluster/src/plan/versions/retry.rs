@@ -23,7 +23,7 @@ pub(crate) fn awaits_retry(state: &State, service: &Service) -> bool {
     let view = ServiceView::new(state, service);
     view.files().any(|file| view.is_retry_due(file))
         || !view
-            .blamed(|it| it.is_current() && it.can_be_rejected())
+            .blamed(|attempt| attempt.is_current() && attempt.can_be_rejected())
             .is_empty()
 }
 
@@ -46,7 +46,7 @@ impl ServiceView<'_> {
         now: OffsetDateTime,
         plan: &mut VersionPlan,
     ) -> Option<Op> {
-        let due = self.files().filter(|it| self.retries(*it));
+        let due = self.files().filter(|file| self.retries(*file));
         let due: BTreeMap<_, _> = due.map(|file| (file.0.id, file)).collect();
         let retry = command(due.into_values().map(|(object, history)| {
             version_change(object, history, Change::Retry(history.requested()))
@@ -59,7 +59,7 @@ impl ServiceView<'_> {
 
     pub(super) fn is_retry_due(&self, file @ (object, history): File<'_>) -> bool {
         retriable_failure(history).is_some()
-            && ServiceView::judges(self.state, object).any(|it| it.retries(file))
+            && ServiceView::judges(self.state, object).any(|view| view.retries(file))
     }
 
     fn retries(&self, (object, history): File<'_>) -> bool {
@@ -67,10 +67,11 @@ impl ServiceView<'_> {
             return false;
         };
         let is_fixed = self.files().any(|(_, other)| {
-            let is_replaced = other.current().is_some_and(|it| it.deployed);
+            let is_replaced = other.current().is_some_and(|version| version.deployed);
             !has_failed(other)
                 && (is_replaced || other.reverted_at.is_some())
-                && (other.versions.iter()).any(|it| it.failed_task().as_ref() == Some(&failure))
+                && (other.versions.iter())
+                    .any(|version| version.failed_task().as_ref() == Some(&failure))
         });
         // A rejection changes the object's version, so a deploy causes at most one retry.
         let is_redeployed = history.deployed_in == version_of(self.state.payload_meta(object));
@@ -78,12 +79,14 @@ impl ServiceView<'_> {
             || !self.is_in_stack(object);
         // Only a safe deploy reports a rolled-back file, so any other deploy must try it again.
         let requested = history.version(history.requested());
-        let is_silent = requested.is_some_and(|it| !it.is_safe() && it.number != history.present);
+        let is_silent = requested
+            .is_some_and(|version| !version.is_safe() && version.number != history.present);
         // In the file's own stack, the latest deploy must have updated the failed service first.
         let service = self.state.service_names.get(&failure.service_name);
-        let failed = service.map(|it| ServiceView::new(self.state, it));
-        let is_ready = failed.filter(|it| it.uses(object)).is_none_or(|view| {
-            let has_same_spec = |it: &Task| it.id == failure.task_id && view.has_current_spec(it);
+        let failed = service.map(|service| ServiceView::new(self.state, service));
+        let is_ready = failed.filter(|view| view.uses(object)).is_none_or(|view| {
+            let has_same_spec =
+                |task: &Task| task.id == failure.task_id && view.has_current_spec(task);
             (view.is_newer_than(object) || !view.is_in_stack(object))
                 && (is_silent || !view.tasks().any(has_same_spec))
         });

@@ -58,9 +58,9 @@ pub fn exclusion(
         return Some(Exclusion::Stopping);
     };
     // A replacement may need the port or the resources of a task that hasn't released them yet.
-    let is_leaving = |it: &Task| {
-        let is_gone = is_final(it) && status_time(it) < Some(now - SCHEDULING_TIME);
-        (is_final(it) || !is_wanted(it) && is_reachable(state, it)) && !is_gone
+    let is_leaving = |task: &Task| {
+        let is_gone = is_final(task) && status_time(task) < Some(now - SCHEDULING_TIME);
+        (is_final(task) || !is_wanted(task) && is_reachable(state, task)) && !is_gone
     };
     if view.is_unplaceable(task) && !(is_replacement(task) && view.tasks().any(is_leaving)) {
         return Some(Exclusion::Unplaceable);
@@ -81,33 +81,36 @@ pub fn rollout_status<'a>(
     is_visible: impl Fn(&Task) -> bool,
 ) -> RolloutStatus<'a> {
     let (mut status, mut has_survivor, mut untested) = (RolloutStatus::default(), false, None);
-    let current = state.history(object).and_then(|it| it.current());
-    for view in ServiceView::users(state, object).filter(|it| it.tasks().any(&is_visible)) {
-        let against = (view.recent_attempts(object)).find(|it| it.evidence() == Evidence::Against);
-        let mut failure = against.map(|it| describe_failure(it.task));
+    let current = state.history(object).and_then(|history| history.current());
+    for view in ServiceView::users(state, object).filter(|view| view.tasks().any(&is_visible)) {
+        let against =
+            (view.recent_attempts(object)).find(|attempt| attempt.evidence() == Evidence::Against);
+        let mut failure = against.map(|attempt| describe_failure(attempt.task));
         match view.casualty(object, now) {
             Some(it) if it.worked_before() => failure = failure.or(Some(it.describe_casualty())),
             Some(it) => untested = Some(it.describe_casualty()),
             None => has_survivor |= view.live_tasks().next().is_some(),
         }
         status.restarting += view.awaited_restarts(object, now) + view.unjudged_exits(object).len();
-        let is_failing = |it: &&Task| view.is_failure(it) && view.keeps_failing(it, object, now);
+        let is_failing =
+            |task: &&Task| view.is_failure(task) && view.keeps_failing(task, object, now);
         let failing = view.tasks().find(is_failing).zip(Some(Exclusion::Failing));
-        let is_skipped = current.is_some_and(|it| it.replaces_tasks) && view.forbids_replacement();
+        let is_skipped =
+            current.is_some_and(|version| version.replaces_tasks) && view.forbids_replacement();
         (status.not_replaced).extend(is_skipped.then_some(view.service));
-        let live = view.tasks().filter(|it| !is_final(it));
-        let others = live.filter_map(|it| Some((it, exclusion(state, it, object, now)?)));
-        let others: Vec<_> = others.filter(|it| it.1 != Exclusion::Failing).collect();
+        let live = view.tasks().filter(|task| !is_final(task));
+        let others = live.filter_map(|task| Some((task, exclusion(state, task, object, now)?)));
+        let others: Vec<_> = others.filter(|task| task.1 != Exclusion::Failing).collect();
         let stuck =
-            (others.iter()).find(|it| it.1 == Exclusion::Unplaceable && is_replacement(it.0));
+            (others.iter()).find(|task| task.1 == Exclusion::Unplaceable && is_replacement(task.0));
         let stuck = stuck.filter(|_| {
             view.live_tasks()
-                .any(|it| is_replaced(state, view.service, it))
+                .any(|task| is_replaced(state, view.service, task))
         });
-        let stuck = stuck.map(|it| {
+        let stuck = stuck.map(|task| {
             format!(
                 "the update is waiting for task {}, which no node can run",
-                task_name(it.0)
+                task_name(task.0)
             )
         });
         status.failure = status.failure.or(failure).or(stuck);
@@ -120,14 +123,15 @@ pub fn rollout_status<'a>(
 impl<'a> ServiceView<'a> {
     /// Returns the attempts with the current version that ended after an operator last chose it.
     fn recent_attempts(&'a self, object: PayloadId<'_>) -> impl Iterator<Item = Attempt<'a>> {
-        (self.current_attempts(object)).filter(|it| status_time(it.task) >= it.chosen_at())
+        (self.current_attempts(object))
+            .filter(|attempt| status_time(attempt.task) >= attempt.chosen_at())
     }
 
     /// Returns true if a task's replica is failing and has used up its tries with the current
     /// version.
     fn keeps_failing(&self, task: &Task, object: PayloadId<'_>, now: OffsetDateTime) -> bool {
         let attempt = self.attempt(task, object).filter(Attempt::is_current);
-        let since = attempt.map(|it| it.version.began().max(it.chosen_at()));
+        let since = attempt.map(|attempt| attempt.version.began().max(attempt.chosen_at()));
         let streak = self.streak_after(task, Some(now));
         streak
             .zip(since)
@@ -138,7 +142,7 @@ impl<'a> ServiceView<'a> {
     fn awaited_restarts(&self, object: PayloadId<'_>, now: OffsetDateTime) -> usize {
         let tasks = self.restarting(object).into_iter();
         tasks
-            .filter(|it| !self.keeps_failing(it, object, now))
+            .filter(|task| !self.keeps_failing(task, object, now))
             .count()
     }
 
@@ -149,13 +153,13 @@ impl<'a> ServiceView<'a> {
         object: PayloadId<'_>,
         now: OffsetDateTime,
     ) -> Option<Attempt<'a>> {
-        let casualty = self.recent_attempts(object).find(|it| {
-            let has_failed = self.is_failure(it.task)
-                && (it.was_watched() || self.keeps_failing(it.task, object, now));
-            let is_new = Some(created_at(it.task)) >= it.version.began();
-            (has_failed || is_new && self.is_unplaceable(it.task))
-                && it.is_monitored()
-                && self.has_current_spec(it.task)
+        let casualty = self.recent_attempts(object).find(|attempt| {
+            let has_failed = self.is_failure(attempt.task)
+                && (attempt.was_watched() || self.keeps_failing(attempt.task, object, now));
+            let is_new = Some(created_at(attempt.task)) >= attempt.version.began();
+            (has_failed || is_new && self.is_unplaceable(attempt.task))
+                && attempt.is_monitored()
+                && self.has_current_spec(attempt.task)
         })?;
         let held_back = tasks_awaiting_trial(self.state, self.service);
         let may_survive = |task: &Task| {
@@ -168,7 +172,7 @@ impl<'a> ServiceView<'a> {
         let has_hope = self.live_tasks().any(may_survive)
             || self.awaited_restarts(object, now) > 0
             || (self.recent_attempts(object))
-                .any(|it| it.has_completed() && !self.is_failure(it.task));
+                .any(|attempt| attempt.has_completed() && !self.is_failure(attempt.task));
         (!has_hope).then_some(casualty)
     }
 }

@@ -61,12 +61,13 @@ pub(crate) fn inherited_versions(
     // Unchanged objects are included, because they can change before the task is assigned.
     let previous = shared.map(|object| {
         let is_unproven = observed_state(old) < TaskState::Starting
-            || (view.attempt(old, object))
-                .is_some_and(|it| it.version.is_rejected() || it.evidence() == Evidence::Deferred);
+            || (view.attempt(old, object)).is_some_and(|attempt| {
+                attempt.version.is_rejected() || attempt.evidence() == Evidence::Deferred
+            });
         let earlier = last_received_change(state, old, object.id).filter(|_| is_unproven);
         (
             object.id,
-            earlier.map_or(held_version(old, object.id), |it| it.previous),
+            earlier.map_or(held_version(old, object.id), |change| change.previous),
         )
     });
     let previous: BTreeMap<&str, u64> = previous.collect();
@@ -92,13 +93,14 @@ pub(crate) fn inherited_versions(
 pub(crate) fn is_retried(state: &State, service: &Service, last: &Task) -> bool {
     let view = ServiceView::new(state, service);
     let held = || held_versions(state, last).map(|(_, version)| version);
-    let failed_trial = held().any(|it| it.is_rejected() && it.trials.contains(&service.id));
+    let failed_trial =
+        held().any(|version| version.is_rejected() && version.trials.contains(&service.id));
     let may_be_fixed = match outcome(last) {
         Outcome::Live | Outcome::Stopped => false,
         Outcome::Unhealthy => true,
         Outcome::Crashed | Outcome::Lost => {
             failed_trial
-                || held().any(|it| it.is_safe() && it.failed_task().is_some())
+                || held().any(|version| version.is_safe() && version.failed_task().is_some())
                 || !state.versions().holds_current_versions(last)
                     && view.method(last) == DeliveryState::Replaced
         }
@@ -107,12 +109,13 @@ pub(crate) fn is_retried(state: &State, service: &Service, last: &Task) -> bool 
         Outcome::Completed => {
             let has_check =
                 exit_health(last) != ExitHealth::Unchecked && has_health_check(state, last);
-            let has_outlasted = |it: &Task| {
-                observed_state(it) == TaskState::Running && running_since(it) < status_time(last)
+            let has_outlasted = |task: &Task| {
+                observed_state(task) == TaskState::Running
+                    && running_since(task) < status_time(last)
             };
             failed_trial
                 && (has_check || view.tasks().any(has_outlasted))
-                && view.attempts(last).any(|it| it.has_quit())
+                && view.attempts(last).any(|attempt| attempt.has_quit())
         }
     };
     may_be_fixed
@@ -128,7 +131,7 @@ pub(crate) fn held_withdrawn_version(state: &State, task: &Task) -> bool {
 /// Returns true if a task failed in an update that only secret or config changes triggered.
 pub(crate) fn caused_update(state: &State, service: &Service, failed: &Task) -> bool {
     if state.records_version_history() {
-        return (service.update_status.as_ref()).is_some_and(|it| it.versions_only);
+        return (service.update_status.as_ref()).is_some_and(|status| status.versions_only);
     }
     state.tasks_of_service(&service.id).any(|other| {
         (other.slot, &other.spec) == (failed.slot, &failed.spec)
@@ -142,15 +145,17 @@ pub(crate) fn caused_update(state: &State, service: &Service, failed: &Task) -> 
 pub(crate) fn is_excused(state: &State, service: &Service, failed: &Task) -> bool {
     let view = ServiceView::new(state, service);
     let changes = || view.attempts(failed).filter(Attempt::is_change);
-    let is_urgent = changes().all(|it| it.version.number <= it.history.valid_from);
+    let is_urgent = changes().all(|attempt| attempt.version.number <= attempt.history.valid_from);
     let has_recovered = || {
-        let replica = |it: &Task| (it.slot, (it.slot == 0).then(|| it.node_id.clone()));
-        (view.live_tasks())
-            .any(|it| replica(it) == replica(failed) && running_since(it) >= status_time(failed))
+        let replica = |task: &Task| (task.slot, (task.slot == 0).then(|| task.node_id.clone()));
+        (view.live_tasks()).any(|task| {
+            replica(task) == replica(failed) && running_since(task) >= status_time(failed)
+        })
     };
-    let is_inconclusive = |it: Attempt<'_>| {
-        let is_lost = outcome(failed) == Outcome::Lost && (it.is_on_trial() || has_recovered());
-        it.version.is_safe() && (is_lost || !it.worked_before())
+    let is_inconclusive = |attempt: Attempt<'_>| {
+        let is_lost =
+            outcome(failed) == Outcome::Lost && (attempt.is_on_trial() || has_recovered());
+        attempt.version.is_safe() && (is_lost || !attempt.worked_before())
     };
     caused_update(state, service, failed)
         && (changes().next().is_some() && is_urgent
@@ -192,9 +197,10 @@ impl ServiceView<'_> {
         let (outcome, run) = (outcome(task), run_time(task, ended));
         let earlier = task.contents().failures;
         let is_repeated = earlier.is_some() || recent_exit(task, ended) > Some(TaskState::New);
-        let explains = |it: Attempt<'_>| {
-            let is_suspect = outcome != Outcome::Lost && it.was_watched() && it.worked_before();
-            is_suspect || it.version.is_rejected() || it.is_overruled()
+        let explains = |attempt: Attempt<'_>| {
+            let is_suspect =
+                outcome != Outcome::Lost && attempt.was_watched() && attempt.worked_before();
+            is_suspect || attempt.version.is_rejected() || attempt.is_overruled()
         };
         let counts = self.is_failure(task)
             && (is_repeated || task.running_since.is_none())

@@ -92,7 +92,7 @@ pub(crate) fn tasks_awaiting_trial<'a>(
     let objects: BTreeSet<_> = view.tasks().flat_map(objects_of).collect();
     let trials = objects.into_iter().filter_map(|object| view.trial(object));
     let waiting = trials
-        .flat_map(|it| it.waiting)
+        .flat_map(|trial| trial.waiting)
         .filter(|task| match view.method(task) {
             DeliveryState::InPlace => true,
             DeliveryState::Replaced => !view.needs_urgent_replacement(task),
@@ -110,15 +110,15 @@ pub(super) fn end_trials(
     plan: &mut VersionPlan,
 ) {
     let current = state.history(object).and_then(VersionHistory::current);
-    let Some(current) = current.filter(|it| !it.is_rejected()) else {
+    let Some(current) = current.filter(|version| !version.is_rejected()) else {
         return;
     };
     let (mut passed, mut is_under_way) = (Vec::new(), false);
     for service_id in &current.trials {
         let view = state
             .service(service_id)
-            .map(|it| ServiceView::new(state, it));
-        let verdict = view.map(|it| it.judge_trial(object, contacts, now, plan));
+            .map(|service| ServiceView::new(state, service));
+        let verdict = view.map(|view| view.judge_trial(object, contacts, now, plan));
         match verdict.unwrap_or(Verdict::Passed) {
             Verdict::Passed => passed.push(service_id.clone()),
             Verdict::UnderWay => is_under_way = true,
@@ -146,13 +146,13 @@ impl<'a> ServiceView<'a> {
     pub(super) fn lacks_trial_version(&self, task: &Task) -> bool {
         objects_of(task).any(|object| {
             self.version_on_trial(object)
-                .is_some_and(|it| wanted_version(task, object.id) != it.number)
+                .is_some_and(|version| wanted_version(task, object.id) != version.number)
         })
     }
 
     fn version_on_trial(&self, object: PayloadId<'_>) -> Option<&'a VersionRecord> {
         let current = self.state.history(object)?.current();
-        current.filter(|it| self.is_on_trial(object, it) && !it.is_rejected())
+        current.filter(|version| self.is_on_trial(object, version) && !version.is_rejected())
     }
 
     fn trial(&self, object: PayloadId<'_>) -> Option<Trial<'a>> {
@@ -160,20 +160,21 @@ impl<'a> ServiceView<'a> {
         let is_new = |task: &Task| Some(created_at(task)) >= version.began();
         let is_ended = |task: &Task| is_final(task) || !is_wanted(task);
         // If the trial's replica couldn't run, another one's replacement may not be able to either.
-        let has_lost_replica = self.current_attempts(object).any(|it| {
-            outcome(it.task) == Outcome::Lost && it.evidence() == Evidence::Deferred
-                || is_new(it.task) && self.is_unplaceable(it.task)
+        let has_lost_replica = self.current_attempts(object).any(|attempt| {
+            outcome(attempt.task) == Outcome::Lost && attempt.evidence() == Evidence::Deferred
+                || is_new(attempt.task) && self.is_unplaceable(attempt.task)
         });
         let may_replace = !has_lost_replica && !is_update_paused(self.state, self.service);
         let (mut trying, mut chosen, mut waiting) = (self.restarting(object), vec![], vec![]);
-        let uses = |task: &&Task| objects_of(task).any(|it| it == object);
+        let uses = |task: &&Task| objects_of(task).any(|other| other == object);
         for task in self.tasks().filter(uses) {
             let is_ordered = wanted_version(task, object.id) == version.number;
             let attempt = self.attempt(task, object).filter(Attempt::is_current);
             // An exit with 0 doesn't prove that the version works, so no other replica may take
             // over the trial.
-            let keeps_trial = |it: Attempt<'_>| {
-                it.has_completed() && !is_job(self.service) || it.evidence() == Evidence::Against
+            let keeps_trial = |attempt: Attempt<'_>| {
+                attempt.has_completed() && !is_job(self.service)
+                    || attempt.evidence() == Evidence::Against
             };
             let is_open = || is_reachable(self.state, task) && !is_node_paused(self.state, task);
             match self.method(task) {
@@ -198,7 +199,7 @@ impl<'a> ServiceView<'a> {
         // The order doesn't depend on the object, so that concurrent trials choose the same task.
         chosen.sort_by_cached_key(|task| {
             let is_down = observed_state(task) != TaskState::Running;
-            let trials = objects_of(task).filter_map(|it| self.version_on_trial(it));
+            let trials = objects_of(task).filter_map(|object| self.version_on_trial(object));
             let latest = trials.filter_map(VersionRecord::began).max();
             let is_restarting = is_down && Some(after(created_at(task), MAX_RESTART_WAIT)) > latest;
             let is_safe = !self.is_already_at_risk(task);
@@ -228,7 +229,7 @@ impl<'a> ServiceView<'a> {
         tasks.retain(|task| {
             let attempt = self.attempt(task, object);
             let is_untried = held_version(task, object.id) != self.state.current_version(object)
-                || attempt.is_some_and(|it| it.evidence() == Evidence::Deferred);
+                || attempt.is_some_and(|attempt| attempt.evidence() == Evidence::Deferred);
             let has_failed = observed_state(task) != TaskState::Complete
                 || held_versions(self.state, task).any(|(_, it)| it.is_rejected());
             self.uses(object) && (status_time(task) < retried_at || is_untried && has_failed)
@@ -239,11 +240,11 @@ impl<'a> ServiceView<'a> {
     /// Returns true if no node can run a task. After an election, that isn't known until the nodes
     /// have reconnected.
     pub(super) fn is_unplaceable(&self, task: &Task) -> bool {
-        let mut nodes = (self.state.nodes()).filter(|it| has_availability(it, Active));
+        let mut nodes = (self.state.nodes()).filter(|node| has_availability(node, Active));
         observed_state(task) < TaskState::Assigned
             && is_wanted(task)
             && !task.status().err.is_empty()
-            && nodes.all(|it| node_state(it) != NodeState::Unknown)
+            && nodes.all(|node| node_state(node) != NodeState::Unknown)
     }
 
     /// Returns true if a task was given any version that hasn't passed its trial.
@@ -254,8 +255,9 @@ impl<'a> ServiceView<'a> {
                 held_version(task, object.id),
             ]
             .into_iter();
-            let mut versions = given.filter_map(|it| self.state.history(object)?.version(it));
-            versions.any(|it| it.trials.contains(&self.service.id))
+            let mut versions =
+                given.filter_map(|version| self.state.history(object)?.version(version));
+            versions.any(|version| version.trials.contains(&self.service.id))
         })
     }
 
@@ -271,14 +273,15 @@ impl<'a> ServiceView<'a> {
         };
         let (version, trying, chosen) = (trial.version, &trial.trying, &trial.chosen);
         let tasks = trying.iter().chain(&trial.stalled);
-        let attempts = tasks.filter_map(|it| self.attempt(it, object).filter(Attempt::is_current));
+        let attempts =
+            tasks.filter_map(|task| self.attempt(task, object).filter(Attempt::is_current));
         // Tasks that run to completion may all exit before the monitoring period ends.
-        let has_completed = attempts.clone().any(|it| it.has_completed());
+        let has_completed = attempts.clone().any(|attempt| attempt.has_completed());
         // If tasks normally complete, don't wait for the next one unless it replaces a running one.
-        let is_running = trying.iter().any(|it| {
-            let repeats = it.contents().predecessor_exit() == TaskState::Complete;
-            observed_state(it) == TaskState::Running
-                || !(observed_state(it) == TaskState::Complete || repeats || is_job(self.service))
+        let is_running = trying.iter().any(|task| {
+            let repeats = task.contents().predecessor_exit() == TaskState::Complete;
+            observed_state(task) == TaskState::Running
+                || !(observed_state(task) == TaskState::Complete || repeats || is_job(self.service))
         });
         if chosen.is_empty()
             && trial.waiting.is_empty()
@@ -288,19 +291,19 @@ impl<'a> ServiceView<'a> {
         }
         let is_active = |task: &Task| !is_final(task) && is_reachable(self.state, task);
         let mut is_monitoring = false;
-        for attempt in
-            attempts.filter(|it| is_active(it.task) && !self.state.versions().is_unchecked(it.task))
-        {
-            let is_awaited = trying.iter().any(|it| it.id == attempt.task.id);
+        for attempt in attempts.filter(|attempt| {
+            is_active(attempt.task) && !self.state.versions().is_unchecked(attempt.task)
+        }) {
+            let is_awaited = trying.iter().any(|task| task.id == attempt.task.id);
             let Evidence::For(until) = attempt.evidence() else {
                 // The task is starting, or its image hasn't been looked up.
                 is_monitoring |= is_awaited && observed_state(attempt.task) == TaskState::Running;
                 continue;
             };
             is_monitoring |= is_awaited;
-            if contacts(&attempt.task.node_id)
-                .is_some_and(|it| it.length >= MIN_CONTACT && after(until, it.silence) <= now)
-            {
+            if contacts(&attempt.task.node_id).is_some_and(|contact| {
+                contact.length >= MIN_CONTACT && after(until, contact.silence) <= now
+            }) {
                 return Verdict::Passed;
             }
             plan.wake(Some(until.max(after(now, HEARTBEAT_POLL_INTERVAL))));
@@ -310,9 +313,9 @@ impl<'a> ServiceView<'a> {
             || self.restarting(object).iter().any(|it| trying.contains(it))
             || chosen
                 .first()
-                .is_some_and(|it| !held_back().contains(it.id.as_str()));
-        let gives_up_at = version.began().map(|it| after(it, MAX_START_WAIT));
-        let gives_up_at = gives_up_at.filter(|it| is_starting && *it > now);
+                .is_some_and(|task| !held_back().contains(task.id.as_str()));
+        let gives_up_at = version.began().map(|at| after(at, MAX_START_WAIT));
+        let gives_up_at = gives_up_at.filter(|at| is_starting && *at > now);
         plan.wake(gives_up_at);
         // A confined stack must not be able to delay the rotation of a secret that it doesn't own.
         if (is_monitoring || gives_up_at.is_some()) && self.history_to_judge(object).is_some() {

@@ -70,13 +70,13 @@ mod tests {
                 now += pause;
                 sent += records;
                 kept += (0..records).filter(|_| allowances.take("shop", count, now)).count() as u64;
-                counted += allowances.take_reports(now).iter().map(|it| it.1).sum::<u64>();
+                counted += allowances.take_reports(now).iter().map(|entry| entry.1).sum::<u64>();
                 prop_assert!(kept * count <= BURST + (now - start) / MICROS_PER_RECORD);
                 prop_assert!(kept >= sent.min(BURST / count));
                 prop_assert!(allowances.take("bank", count, now));
             }
             let last = allowances.take_reports(now + BURST * MICROS_PER_RECORD);
-            prop_assert_eq!(kept + counted + last.iter().map(|it| it.1).sum::<u64>(), sent);
+            prop_assert_eq!(kept + counted + last.iter().map(|entry| entry.1).sum::<u64>(), sent);
             prop_assert!(allowances.0.is_empty());
         }
     }

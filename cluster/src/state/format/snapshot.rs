@@ -161,7 +161,7 @@ impl FrozenState {
         whole.identity_renewals = self.identity.renewals().collect();
         whole.audit_log = self.audit.as_ref().map(Log::to_object);
         let sources = self.sources.sources.values();
-        whole.secret_sources = sources.map(|it| (**it).clone()).collect();
+        whole.secret_sources = sources.map(|source| (**source).clone()).collect();
         whole.secret_keys = self.sources.keys.as_deref().cloned();
         whole.retained_values = self.sources.opened(&*self.cipher).collect();
         whole

@@ -56,19 +56,19 @@ impl SourceTables {
         &'a self,
         cipher: &'a dyn PayloadCipher,
     ) -> impl Iterator<Item = RetainedValue> + 'a {
-        self.retained.values().map(|it| RetainedValue {
-            name: it.name.clone(),
-            data: take(&mut *cipher.open(&it.data.sealed)),
-            removed_at: Some(it.removed_at),
-            policy: it.policy.as_deref().cloned(),
-            history: it.history.as_deref().cloned(),
-            earlier: it
+        self.retained.values().map(|retained| RetainedValue {
+            name: retained.name.clone(),
+            data: take(&mut *cipher.open(&retained.data.sealed)),
+            removed_at: Some(retained.removed_at),
+            policy: retained.policy.as_deref().cloned(),
+            history: retained.history.as_deref().cloned(),
+            earlier: retained
                 .earlier
                 .iter()
                 .map(|(number, data)| (*number, take(&mut *cipher.open(&data.sealed))))
                 .collect(),
-            generated_in: it.generated_in,
-            stack: it.stack.clone(),
+            generated_in: retained.generated_in,
+            stack: retained.stack.clone(),
         })
     }
 

@@ -82,10 +82,10 @@ impl Credential {
             let mut cas = [SigningCa::current(cluster), SigningCa::of(cluster)].into_iter();
             cas.any(|ca| !ca.issuer_chain.is_empty() || !ca.external_urls(cluster).is_empty())
         };
-        let root = state.identity_authority().and_then(|it| it.root.as_ref());
+        let root = state.identity_authority().and_then(|ca| ca.root.as_ref());
         match self.method {
-            Method::NodeCa => state.cluster().is_some_and(|it| has_own_ca(it)),
-            Method::ServiceRoot => root.is_some_and(|it| it.is_imported),
+            Method::NodeCa => state.cluster().is_some_and(|cluster| has_own_ca(cluster)),
+            Method::ServiceRoot => root.is_some_and(|root| root.is_imported),
             _ => false,
         }
     }
@@ -115,7 +115,7 @@ pub fn rotates_key(state: &State, op: &Op) -> bool {
 
 /// Returns the kind of the complete rotation that still has keys to replace, if any.
 pub fn unfinished_rotation(state: &State) -> KeyRotation {
-    let is_due = |it: &Credential| it.progress(state) == Some(Progress::Due);
+    let is_due = |credential: &Credential| credential.progress(state) == Some(Progress::Due);
     let started = ledger(state).filter(|_| CREDENTIALS.iter().any(is_due));
     started.map_or(KeyRotation::None, KeyLedger::rotation)
 }
@@ -141,10 +141,10 @@ pub fn plan_rotation(state: &State, compromised: bool) -> RotationPlan {
 /// Returns [`Refusal::Precondition`], which names the manager.
 pub fn check_rotation(state: &State, compromised: bool) -> Result<(), Refusal> {
     state.require_level(REVOCATION_LEVEL, "replacing all keys")?;
-    for node in state.nodes().filter(|it| is_manager(it)) {
+    for node in state.nodes().filter(|node| is_manager(node)) {
         let problem = if desired_role(node) != NodeRole::Manager {
             "is being demoted; wait for the demotion, which `waxseal status` shows"
-        } else if history::holders(state).all(|it| *it != node.id) {
+        } else if history::holders(state).all(|id| *id != node.id) {
             "is no longer trusted; run `waxseal node demote` and `waxseal node rm --force` for it"
         } else if compromised && !is_reachable(node) {
             "is unreachable; start or unlock it if you trust it, and otherwise run `waxseal node \
@@ -163,12 +163,12 @@ pub fn check_rotation(state: &State, compromised: bool) -> Result<(), Refusal> {
 /// Returns the manager that was last revoked or forcibly removed, and the keys that it had that are
 /// still in use. Returns `None` if there are no such keys, or if the operator has dismissed this.
 pub fn exposure(state: &State) -> Option<(&str, Vec<&'static Credential>)> {
-    let name = Some(&ledger(state)?.exposed_to).filter(|it| !it.is_empty())?;
-    let is_in_use = |it: &&Credential| match it.method {
+    let name = Some(&ledger(state)?.exposed_to).filter(|name| !name.is_empty())?;
+    let is_in_use = |credential: &&Credential| match credential.method {
         Method::Operator => false,
         // Every cluster has this key, but it grants no access until a store trusts it.
-        Method::LoginKey => state.sources().next().is_some() && it.is_retired(state),
-        _ => it.is_retired(state),
+        Method::LoginKey => state.sources().next().is_some() && credential.is_retired(state),
+        _ => credential.is_retired(state),
     };
     let keys: Vec<_> = CREDENTIALS.iter().filter(is_in_use).collect();
     (!keys.is_empty()).then_some((name, keys))
@@ -178,12 +178,14 @@ pub fn exposure(state: &State) -> Option<(&str, Vec<&'static Credential>)> {
 pub fn outdated_backup(state: &State) -> Option<OutdatedBackup> {
     state.last_backup_at()?;
     let lacks = |version: fn(&KeyLedger) -> u64| {
-        ledger(state).map(version) > state.cluster().map(|it| it.backup_version)
+        ledger(state).map(version) > state.cluster().map(|cluster| cluster.backup_version)
     };
-    if history::of(state).is_some_and(|it| it.is_floor_due) || lacks(|it| it.floor_version) {
+    if history::of(state).is_some_and(|history| history.is_floor_due)
+        || lacks(|ledger| ledger.floor_version)
+    {
         return Some(OutdatedBackup::StrandsWorkers);
     }
-    lacks(|it| it.key_version).then_some(OutdatedBackup::RevivesKey)
+    lacks(|ledger| ledger.key_version).then_some(OutdatedBackup::RevivesKey)
 }
 
 /// Facts about a command that must be collected before it is applied.
@@ -203,22 +205,23 @@ impl State {
         let network = self.cluster()?.network_keys.as_ref();
         let replaces_key = match (op, old.after(op)) {
             (Op::RetireNetworkKeys(_), _) => true,
-            (Op::RotateNetworkKeys(_), _) => network.is_some_and(|it| it.rotations_left() > 0),
+            (Op::RotateNetworkKeys(_), _) => network.is_some_and(|keys| keys.rotations_left() > 0),
             (_, new) => new.is_some_and(|new| {
-                (CREDENTIALS.iter()).any(|it| it.survives_restore && it.differs(&old, &new))
+                (CREDENTIALS.iter())
+                    .any(|credential| credential.survives_restore && credential.differs(&old, &new))
             }),
         };
         let removed = match op {
             Op::RemoveNode(op) if op.force && !op.is_failed_join => {
-                self.node(&op.node_id).filter(|it| it.ever_manager)
+                self.node(&op.node_id).filter(|node| node.ever_manager)
             }
             _ => None,
         };
         Some(KeyWatch {
-            floor: history::of(self).map(|it| it.floor),
+            floor: history::of(self).map(|history| history.floor),
             replaces_key,
             is_revocation: matches!(op, Op::RevokeCertificates(_)),
-            removed: removed.map(|it| name_or_id(it).to_owned()),
+            removed: removed.map(|node| name_or_id(node).to_owned()),
         })
     }
 
@@ -228,27 +231,27 @@ impl State {
         if self.feature_level() < REVOCATION_LEVEL {
             return;
         }
-        let distrust = changes.iter().find(|it| distrusts_manager(it));
+        let distrust = changes.iter().find(|change| distrusts_manager(change));
         // A demotion has already retired the keys of a removed node, unless it predates the ledger.
-        let is_untracked = ledger(self).is_none_or(|it| it.retired.is_empty());
+        let is_untracked = ledger(self).is_none_or(|ledger| ledger.retired.is_empty());
         if distrust.is_some() || (watch.removed.is_some() && is_untracked) {
             self.retire_keys(unfinished_rotation(self));
         }
         let exposed_to = match distrust {
             Some(Change::Certificate { new: Some(it), .. }) if watch.is_revocation => {
-                let name = self.node(&it.node_id).map(|it| name_or_id(it));
+                let name = self.node(&it.node_id).map(|node| name_or_id(node));
                 Some(name.unwrap_or(&it.node_id).to_owned())
             }
             _ => watch.removed,
         };
         if let Some(name) = exposed_to {
-            self.edit_ledger(|it| it.exposed_to = name);
+            self.edit_ledger(|ledger| ledger.exposed_to = name);
         }
         if watch.replaces_key {
-            self.edit_ledger(|it| it.key_version = stamp.version);
+            self.edit_ledger(|ledger| ledger.key_version = stamp.version);
         }
-        if watch.floor != history::of(self).map(|it| it.floor) {
-            self.edit_ledger(|it| it.floor_version = stamp.version);
+        if watch.floor != history::of(self).map(|history| history.floor) {
+            self.edit_ledger(|ledger| ledger.floor_version = stamp.version);
         }
     }
 
@@ -271,9 +274,9 @@ impl State {
         let (holdings, is_exposed) = (Holdings::of(self), exposure(self).is_some());
         let keys = CREDENTIALS
             .iter()
-            .filter(|it| it.method != Method::Operator);
+            .filter(|credential| credential.method != Method::Operator);
         let retired = keys
-            .flat_map(|it| it.all_keys(&holdings))
+            .flat_map(|credential| credential.all_keys(&holdings))
             .map(Vec::from)
             .collect();
         self.edit_ledger(|ledger| {
@@ -289,7 +292,7 @@ impl State {
         exposure(self).ok_or(Refusal::precondition(
             "there is no warning about a former manager's keys to dismiss",
         ))?;
-        self.edit_ledger(|it| it.exposed_to.clear());
+        self.edit_ledger(|ledger| ledger.exposed_to.clear());
         Ok(())
     }
 
@@ -307,5 +310,5 @@ fn ledger(state: &State) -> Option<&KeyLedger> {
 }
 
 fn is_retired(state: &State, key: &KeyDigest) -> bool {
-    ledger(state).is_some_and(|it| it.retired.iter().any(|retired| retired == key))
+    ledger(state).is_some_and(|ledger| ledger.retired.iter().any(|retired| retired == key))
 }

@@ -78,9 +78,9 @@ pub const CREDENTIALS: &[Credential] = &[
     Credential { name: "join_tokens", noun: "the join tokens", method: Method::JoinTokens,
         effect: "saved tokens stop working, and --compromised also revokes all limited tokens",
         survives_restore: false,
-        keys: |it| {
-            let tokens = it.root().and_then(|it| it.join_tokens.as_ref());
-            pair(tokens.into_iter().flat_map(|it| [&it.worker, &it.manager]), None)
+        keys: |holdings| {
+            let tokens = holdings.root().and_then(|root| root.join_tokens.as_ref());
+            pair(tokens.into_iter().flat_map(|tokens| [&tokens.worker, &tokens.manager]), None)
         }, ..ROW },
     Credential { name: "node_ca", noun: "the CA for nodes", method: Method::NodeCa,
         effect: "every node renews its certificate under a generated root, and limited join tokens \
@@ -88,61 +88,61 @@ pub const CREDENTIALS: &[Credential] = &[
         advice: "replace your own CA for nodes with `waxseal ca rotate --compromised --cert FILE \
                  --key FILE`; if you use an external CA, rotate to a new root, because stock \
                  engines trust a former manager's certificate until you do",
-        keys: |it| {
-            [it.cluster.map(SigningCa::current), it.cluster.and_then(SigningCa::next)]
+        keys: |holdings| {
+            [holdings.cluster.map(SigningCa::current), holdings.cluster.and_then(SigningCa::next)]
                 .map(|ca| Vec::from_iter(public_key(ca.map(SigningCa::certificate))))
         }, ..ROW },
     Credential { name: "trust_history_key", noun: "the trust history's key",
         method: Method::Automatic, ..ROW },
     Credential { name: "network_keys", noun: "the network keys", method: Method::NetworkKeys,
-        keys: |it| {
-            let keys = it.network.and_then(NetworkKeys::present).into_iter();
-            pair(keys.flat_map(|it| it.gossip.iter().chain(it.ipsec)).map(|it| &it.key), None)
+        keys: |holdings| {
+            let keys = holdings.network.and_then(NetworkKeys::present).into_iter();
+            pair(keys.flat_map(|set| set.gossip.iter().chain(set.ipsec)).map(|key| &key.key), None)
         }, ..ROW },
     Credential { name: "service_root", noun: "the root for services", method: Method::ServiceRoot,
         effect: "verifiers outside the cluster need the output of `waxseal identity bundle` again",
         advice: "replace your own root for services with `waxseal identity rotate --cert FILE --key \
                  FILE`; if the keys have leaked, add --compromised, because the leaked root and \
                  token key are trusted until you do",
-        keys: |it| pair(it.identity.and_then(|it| Some(&it.root.as_ref()?.key)),
-            it.identity.and_then(|it| Some(&it.next_root.as_ref()?.key))), ..ROW },
+        keys: |holdings| pair(holdings.identity.and_then(|ca| Some(&ca.root.as_ref()?.key)),
+            holdings.identity.and_then(|ca| Some(&ca.next_root.as_ref()?.key))), ..ROW },
     Credential { name: "token_key", noun: "the token key for services", method: Method::TokenKey,
         effect: "verifiers outside the cluster need the output of `waxseal identity oidc` again",
         advice: "give the new token key to its verifiers, and then run `waxseal identity rotate-jwt \
                  --activate`",
-        keys: |it| pair(it.identity.and_then(|it| Some(&it.jwt_key.as_ref()?.key)),
-            it.identity.and_then(|it| Some(&it.next_jwt_key.as_ref()?.key))), ..ROW },
+        keys: |holdings| pair(holdings.identity.and_then(|ca| Some(&ca.jwt_key.as_ref()?.key)),
+            holdings.identity.and_then(|ca| Some(&ca.next_jwt_key.as_ref()?.key))), ..ROW },
     Credential { name: "sealing_key", noun: "the sealing key", method: Method::SealingKey,
         effect: "existing sealed files keep working",
-        keys: |it| pair(it.secret.and_then(|it| Some(&it.sealing_keys.first()?.secret)), None),
+        keys: |holdings| pair(holdings.secret.and_then(|keys| Some(&keys.sealing_keys.first()?.secret)), None),
         ..ROW },
     Credential { name: "login_key", noun: "the login key for sources", method: Method::LoginKey,
         effect: "the new key isn't used until you activate it",
         advice: "give the keys from `waxseal source key` to your stores, if you have any, and then \
                  run `waxseal source key --activate`",
-        keys: |it| pair(it.secret.and_then(|it| Some(&it.login_key.as_ref()?.key)),
-            it.secret.and_then(|it| Some(&it.next_login_key.as_ref()?.key))), ..ROW },
+        keys: |holdings| pair(holdings.secret.and_then(|keys| Some(&keys.login_key.as_ref()?.key)),
+            holdings.secret.and_then(|keys| Some(&keys.next_login_key.as_ref()?.key))), ..ROW },
     // A new unlock key also erases the secrets for peer unlock.
     Credential { name: "unlock_key", noun: "the unlock key", method: Method::UnlockKey,
         effect: "you must store the new key, and its shares become invalid",
         survives_restore: false,
-        keys: |it| pair(it.cluster.and_then(|it| Some(&it.unlock_key.as_ref()?.key)), None),
+        keys: |holdings| pair(holdings.cluster.and_then(|cluster| Some(&cluster.unlock_key.as_ref()?.key)), None),
         ..ROW },
     Credential { name: "audit_keys", noun: "the audit log's keys", method: Method::AuditKeys,
         effect: "auditors need the output of `waxseal audit key` again", survives_restore: false,
-        keys: |it| pair(it.audit.iter().flatten(), None), ..ROW },
+        keys: |holdings| pair(holdings.audit.iter().flatten(), None), ..ROW },
     Credential { name: "user_ca", noun: "the CA for users", method: Method::UserCa,
         effect: "every user needs a new context", survives_restore: false,
-        keys: |it| pair(it.access.map(|it| &it.key), None), ..ROW },
+        keys: |holdings| pair(holdings.access.map(|ca| &ca.key), None), ..ROW },
     Credential { name: "secrets", noun: "the values of secrets",
         advice: "change the values of your secrets, and any passwords in configs, environment \
                  variables, and driver options", ..ROW },
     Credential { name: "previous_sealing_keys", noun: "the previous sealing keys",
         advice: "seal new values into your sealed files, and then erase the previous keys with \
                  `waxseal secret seal-key --remove KEY`",
-        keys: |it| {
-            let previous = it.secret.into_iter().flat_map(|it| it.sealing_keys.iter().skip(1));
-            pair(previous.map(|it| &it.secret), None)
+        keys: |holdings| {
+            let previous = holdings.secret.into_iter().flat_map(|keys| keys.sealing_keys.iter().skip(1));
+            pair(previous.map(|key| &key.secret), None)
         }, ..ROW },
     Credential { name: "registry_passwords", noun: "the registry passwords",
         advice: "change the registry passwords that your services use, and deploy those services \
@@ -158,7 +158,7 @@ pub const CREDENTIALS: &[Credential] = &[
 /// Identifies a CA by its public key. That key stays the same if the certificate is renewed, or if
 /// the private key moves to or from an external CA.
 fn public_key(certificate: Option<impl AsRef<[u8]>>) -> Option<KeyDigest> {
-    PublicKeyDigest::of_certificate_pem(certificate?.as_ref()).map(|it| *it.as_bytes())
+    PublicKeyDigest::of_certificate_pem(certificate?.as_ref()).map(|key| *key.as_bytes())
 }
 
 fn pair<'a, T: AsRef<[u8]> + 'a>(
@@ -166,7 +166,7 @@ fn pair<'a, T: AsRef<[u8]> + 'a>(
     next: Option<&'a T>,
 ) -> [Vec<KeyDigest>; 2] {
     let digest = |key: &T| {
-        let key = Some(key.as_ref()).filter(|it| !it.is_empty())?;
+        let key = Some(key.as_ref()).filter(|key| !key.is_empty())?;
         let hasher = Sha256::new_with_prefix("waxseal retired key\0");
         Some(hasher.chain_update(key).finalize().into())
     };
@@ -190,11 +190,11 @@ impl<'a> Holdings<'a> {
         let (cluster, audit) = (state.cluster.as_deref(), state.audit.as_ref());
         Holdings {
             cluster,
-            network: cluster.and_then(|it| it.network_keys.as_ref()),
+            network: cluster.and_then(|cluster| cluster.network_keys.as_ref()),
             identity: state.identity.authority.as_deref(),
             secret: state.sources.keys.as_deref(),
             access: state.access.authority.as_deref(),
-            audit: audit.map(|it| [&it.signing_key[..], &it.sealing_key.current[..]]),
+            audit: audit.map(|log| [&log.signing_key[..], &log.sealing_key.current[..]]),
         }
     }
 

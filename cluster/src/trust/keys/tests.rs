@@ -69,10 +69,10 @@ fn sensitive_fields() -> BTreeSet<String> {
             fs::read_to_string(file.unwrap().path()).unwrap(),
             Vec::new(),
         );
-        for line in text.lines().filter_map(|it| it.split("//").next()) {
+        for line in text.lines().filter_map(|line| line.split("//").next()) {
             let words: Vec<_> = line
                 .split([' ', '<', '>', ','])
-                .filter(|it| !it.is_empty())
+                .filter(|part| !part.is_empty())
                 .collect();
             match words[..] {
                 [kind, name, "{"] => path.push((kind == "message").then_some(name)),
@@ -82,7 +82,7 @@ fn sensitive_fields() -> BTreeSet<String> {
                     let is_redacted = build.contains(&format!("\n    \"{message}\",\n"));
                     let is_key = ["key", "secret", "password"]
                         .iter()
-                        .any(|it| name.ends_with(it))
+                        .any(|suffix| name.ends_with(suffix))
                         && !name.ends_with("public_key");
                     if (types.contains(&"bytes") && (is_redacted || is_key))
                         || (types.contains(&"string") && is_redacted)
@@ -99,9 +99,9 @@ fn sensitive_fields() -> BTreeSet<String> {
 
 #[test]
 fn every_field_that_may_hold_a_credential_has_a_row() {
-    let names = CREDENTIALS.iter().map(|it| it.name);
-    assert!(names.eq(FIELDS.iter().map(|it| it.0)));
-    let known = FIELDS.iter().map(|it| it.1).chain([NOT_CREDENTIALS]);
+    let names = CREDENTIALS.iter().map(|credential| credential.name);
+    assert!(names.eq(FIELDS.iter().map(|field| field.0)));
+    let known = FIELDS.iter().map(|field| field.1).chain([NOT_CREDENTIALS]);
     let known = known.flat_map(str::split_whitespace).map(str::to_owned);
     let (known, actual) = (known.collect(), sensitive_fields());
     let differences: Vec<_> = actual.symmetric_difference(&known).collect();
@@ -135,7 +135,7 @@ impl World {
         world.add_manager(MANAGER, 1);
         let start = world.audit_settings();
         world.run(Op::StartAudit(start));
-        rotations().for_each(|it| world.replace(it));
+        rotations().for_each(|credential| world.replace(credential));
         world.extend();
         world
     }
@@ -243,16 +243,18 @@ impl World {
                 let (worker, manager) =
                     (format!("w{}", self.last_key), format!("m{}", self.last_key));
                 let tokens = Some(JoinTokens { worker, manager });
-                return self.update(|it| it.root_ca.as_mut().unwrap().join_tokens = tokens);
+                return self
+                    .update(|cluster| cluster.root_ca.as_mut().unwrap().join_tokens = tokens);
             }
             Method::NodeCa => {
                 let root = waxseal_ca::RootAuthority::generate(NOW + time::Duration::days(1));
                 let cert = root.unwrap().cert_pem().into();
-                return self.update(|it| it.root_ca.as_mut().unwrap().ca_cert = cert);
+                return self.update(|cluster| cluster.root_ca.as_mut().unwrap().ca_cert = cert);
             }
             Method::UnlockKey => {
                 let epoch = self.last_key.into();
-                return self.update(|it| it.unlock_key = Some(UnlockKeyRecord { key, epoch }));
+                return self
+                    .update(|cluster| cluster.unlock_key = Some(UnlockKeyRecord { key, epoch }));
             }
             Method::NetworkKeys => {
                 self.run(Op::RetireNetworkKeys(RetireNetworkKeys {}));
@@ -327,8 +329,8 @@ impl World {
     }
 
     fn exposed(&self) -> Vec<&'static str> {
-        let keys = exposure(&self.state).into_iter().flat_map(|it| it.1);
-        keys.map(|it| it.name).collect()
+        let keys = exposure(&self.state).into_iter().flat_map(|key| key.1);
+        keys.map(|credential| credential.name).collect()
     }
 
     fn plan(&self, compromised: bool) -> (bool, bool) {
@@ -339,11 +341,13 @@ impl World {
 
 fn rotations() -> impl Iterator<Item = &'static Credential> {
     let rows = CREDENTIALS.iter();
-    rows.filter(|it| !matches!(it.method, Method::Automatic | Method::Operator))
+    rows.filter(|credential| !matches!(credential.method, Method::Automatic | Method::Operator))
 }
 
 fn row(method: Method) -> &'static Credential {
-    rotations().find(|it| it.method == method).unwrap()
+    rotations()
+        .find(|credential| credential.method == method)
+        .unwrap()
 }
 
 fn with_managers() -> World {
@@ -356,7 +360,7 @@ fn with_managers() -> World {
 
 #[test]
 fn the_rotations_end_with_the_ones_that_a_resumed_run_relies_on() {
-    let methods: Vec<_> = rotations().map(|it| it.method).collect();
+    let methods: Vec<_> = rotations().map(|credential| credential.method).collect();
     assert!(methods.starts_with(&[Method::JoinTokens, Method::NodeCa]));
     assert!(methods.ends_with(&[Method::UnlockKey, Method::AuditKeys, Method::UserCa]));
 }
@@ -373,7 +377,7 @@ fn a_revoked_manager_blocks_the_rotation_and_is_reported_until_every_key_is_repl
     world.replace(row(Method::JoinTokens));
     world.demote("m2");
     assert_eq!(check_rotation(&world.state, true), Ok(()));
-    for credential in rotations().filter(|it| it.method != Method::LoginKey) {
+    for credential in rotations().filter(|credential| credential.method != Method::LoginKey) {
         assert_eq!(world.exposed()[0], credential.name);
         world.replace(credential);
     }
@@ -402,7 +406,7 @@ fn a_forced_removal_is_reported_unless_the_keys_were_replaced_after_the_demotion
         assert!(exposure(&world.state).is_none());
         rotations()
             .filter(|_| replaces)
-            .for_each(|it| world.replace(it));
+            .for_each(|credential| world.replace(credential));
         world.remove("m2", force);
         let is_reported = force && !replaces;
         assert_eq!(exposure(&world.state).is_some(), is_reported);
@@ -422,7 +426,7 @@ fn nothing_is_tracked_below_the_level_but_an_earlier_demotion_still_counts() {
     world.demote("m2");
     world.replace(row(Method::SealingKey));
     assert!(ledger(&world.state).is_none() && check_rotation(&world.state, false).is_err());
-    world.update(|it| it.feature_level = REVOCATION_LEVEL);
+    world.update(|cluster| cluster.feature_level = REVOCATION_LEVEL);
     world.remove("m2", true);
     assert_eq!(world.exposed().len(), rotations().count() - 1);
 }
@@ -445,7 +449,7 @@ fn a_rotation_continues_unless_its_new_keys_may_have_leaked_too() {
     assert_eq!([world.plan(false), world.plan(true)], [(true, true); 2]);
     let progress = row(Method::NodeCa).progress(&world.state);
     assert_eq!(progress, Some(Progress::Due));
-    rotations().for_each(|it| world.replace(it));
+    rotations().for_each(|credential| world.replace(credential));
     assert_eq!(world.plan(false), (false, false));
     world.demote("m3");
     assert_eq!(world.plan(false), (false, false));
@@ -461,7 +465,7 @@ fn only_a_key_that_was_generated_after_the_retirement_is_staged() {
     };
     let progress = |world: &World, method| row(method).progress(&world.state).unwrap();
     stage(&mut world);
-    world.update(|it| it.signing_way = it.root_ca.as_ref().unwrap().ca_cert.clone());
+    world.update(|cluster| cluster.signing_way = cluster.root_ca.as_ref().unwrap().ca_cert.clone());
     world.retire(true);
     assert_eq!(progress(&world, Method::LoginKey), Progress::Due);
     stage(&mut world);
@@ -538,9 +542,15 @@ fn the_operator_must_replace_an_external_ca() {
     world.retire(true);
     let progress = row(Method::NodeCa).progress(&world.state);
     assert_eq!(progress, Some(Progress::Manual));
-    world.state.edit_ledger(|it| it.exposed_to = "m2".into());
+    world
+        .state
+        .edit_ledger(|ledger| ledger.exposed_to = "m2".into());
     let (_, exposed) = exposure(&world.state).unwrap();
-    assert!(exposed.iter().any(|it| it.method == Method::NodeCa));
+    assert!(
+        exposed
+            .iter()
+            .any(|credential| credential.method == Method::NodeCa)
+    );
 }
 
 #[test]
@@ -548,7 +558,7 @@ fn moving_the_same_root_to_an_external_ca_and_back_does_not_replace_it() {
     let mut world = with_managers();
     world.revoke("m2");
     for key in [Vec::new(), world.key()] {
-        world.update(|it| it.root_ca.as_mut().unwrap().ca_key = key);
+        world.update(|cluster| cluster.root_ca.as_mut().unwrap().ca_key = key);
         assert!(world.exposed().contains(&"node_ca"));
     }
 }
@@ -564,7 +574,7 @@ fn a_backup_is_out_of_date_once_the_new_level_sets_the_floor() {
     world.add_manager("m2", 2);
     world.extend();
     assert_eq!(outdated_backup(&world.state), None);
-    world.update(|it| it.feature_level = REVOCATION_LEVEL);
+    world.update(|cluster| cluster.feature_level = REVOCATION_LEVEL);
     assert_eq!(
         outdated_backup(&world.state),
         Some(OutdatedBackup::StrandsWorkers)
@@ -598,9 +608,9 @@ proptest! {
             world.state = State::restore(world.state.snapshot(), Arc::new(FlippingCipher)).unwrap();
             let restored = world.restore(&backup);
             let [old, new, now] = [&backup, &restored, &world.state].map(Holdings::of);
-            let revives = CREDENTIALS.iter().any(|it| {
-                let is_revived = |key| it.all_keys(&new).contains(key) && !it.all_keys(&now).contains(key);
-                it.all_keys(&old).iter().any(is_revived)
+            let revives = CREDENTIALS.iter().any(|credential| {
+                let is_revived = |key| credential.all_keys(&new).contains(key) && !credential.all_keys(&now).contains(key);
+                credential.all_keys(&old).iter().any(is_revived)
             });
             let floor = |state| history::of(state).unwrap().floor;
             let expected = if floor(&backup) == floor(&world.state) {
@@ -623,7 +633,7 @@ proptest! {
                 due.remove(credential.name);
             } else {
                 world.retire(true);
-                due.extend(rotations().map(|it| it.name));
+                due.extend(rotations().map(|credential| credential.name));
             }
             for it in rotations() {
                 let expected = if due.contains(it.name) { Progress::Due } else { Progress::Replaced };

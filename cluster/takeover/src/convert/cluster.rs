@@ -72,7 +72,7 @@ pub(super) fn export(cluster: &Cluster, bans: Vec<Ban>) -> Zeroizing<Vec<u8>> {
         for (subsystem, keys) in [(GOSSIP, set.gossip), (IPSEC, set.ipsec)] {
             let keys = keys
                 .iter()
-                .map(|it| key(subsystem, &it.key, it.lamport_time));
+                .map(|network_key| key(subsystem, &network_key.key, network_key.lamport_time));
             extras.network_keys.extend(keys);
         }
     }
@@ -168,7 +168,7 @@ fn authority(
 
 fn check_tokens(root: &RootCa, findings: &mut Findings) {
     let texts = root.join_tokens.as_ref();
-    let tokens = texts.and_then(|it| JoinTokens::parse(&it.worker, &it.manager).ok());
+    let tokens = texts.and_then(|tokens| JoinTokens::parse(&tokens.worker, &tokens.manager).ok());
     let match_root = tokens.is_some_and(|tokens| {
         let matches = |role| tokens.token(role).check_bundle(&root.ca_cert).is_ok();
         matches(Role::Worker) && matches(Role::Manager)
@@ -190,7 +190,7 @@ fn unlock_key(
         return None;
     }
     let mut keys = extras.unlock_keys.iter();
-    let found = keys.find(|it| it.subsystem == UNLOCK && it.key.len() == UNLOCK_KEY_BYTES);
+    let found = keys.find(|key| key.subsystem == UNLOCK && key.key.len() == UNLOCK_KEY_BYTES);
     if found.is_none() {
         let problem = "autolock is on, but the swarm has no valid unlock key";
         let fix = "run `docker swarm unlock-key --rotate`";
@@ -211,10 +211,11 @@ fn network_keys(
     extras.network_keys.first()?;
     let [gossip, ipsec] = [GOSSIP, IPSEC].map(|subsystem| {
         let keys = extras.network_keys.iter();
-        let keys = keys.filter(|it| it.subsystem == subsystem && it.key.len() == NETWORK_KEY_BYTES);
-        let convert = |it: &EncryptionKey| NetworkKey {
-            key: it.key.clone(),
-            lamport_time: it.lamport_time,
+        let keys =
+            keys.filter(|key| key.subsystem == subsystem && key.key.len() == NETWORK_KEY_BYTES);
+        let convert = |other: &EncryptionKey| NetworkKey {
+            key: other.key.clone(),
+            lamport_time: other.lamport_time,
         };
         let mut keys: Vec<_> = keys.map(convert).collect();
         keys.sort_by_key(|key| key.lamport_time);

@@ -23,10 +23,10 @@ pub(super) fn import(spec: &mut TaskSpec) {
             &mut health.start_period,
             &mut health.start_interval,
         ] {
-            duration.take_if(|it| it.seconds == 0 && it.nanos == 0);
+            duration.take_if(|span| span.seconds == 0 && span.nanos == 0);
         }
     }
-    for tmpfs in tmpfs_options(container).filter(|it| it.options == NO_TMPFS_OPTIONS) {
+    for tmpfs in tmpfs_options(container).filter(|options| options.options == NO_TMPFS_OPTIONS) {
         tmpfs.options.clear();
     }
 }
@@ -45,7 +45,7 @@ pub(super) fn export(spec: &mut TaskSpec, engine: u32) {
         }
     }
     if engine >= TMPFS_OPTIONS_SINCE {
-        for tmpfs in tmpfs_options(container).filter(|it| it.options.is_empty()) {
+        for tmpfs in tmpfs_options(container).filter(|options| options.options.is_empty()) {
             NO_TMPFS_OPTIONS.clone_into(&mut tmpfs.options);
         }
     }

@@ -35,12 +35,14 @@ pub fn export(state: &State) -> Result<Exported, Box<Finding>> {
     };
     let cluster = state.cluster().ok_or_else(|| damaged("it is empty"))?;
     let predefined = networks::predefined(cluster);
-    let managers = state.nodes().filter(|it| it.role() == NodeRole::Manager);
-    let releases = managers.filter_map(|it| nodes::engine_release(it));
+    let managers = state
+        .nodes()
+        .filter(|node| node.role() == NodeRole::Manager);
+    let releases = managers.filter_map(|node| nodes::engine_release(node));
     let (engine, _) = releases.min().unwrap_or_default();
     let spec_versions: BTreeMap<_, _> = state
         .services()
-        .map(|it| (&it.id, services::stock_spec_version(it, state)))
+        .map(|service| (&service.id, services::stock_spec_version(service, state)))
         .collect();
     let mut store = Store::default();
     let mut bans = Vec::new();
@@ -59,8 +61,10 @@ pub fn export(state: &State) -> Result<Exported, Box<Finding>> {
             // Without the label, `docker stack rm` doesn't remove the only copy of a generated
             // value.
             if secret.is_generated_version(present_version(secret.history.as_deref()))
-                && let Some(annotations) =
-                    secret.spec.as_mut().and_then(|it| it.annotations.as_mut())
+                && let Some(annotations) = secret
+                    .spec
+                    .as_mut()
+                    .and_then(|spec| spec.annotations.as_mut())
             {
                 annotations.labels.remove(STACK_LABEL);
             }

@@ -37,7 +37,7 @@ pub fn check_export(state: &State, now: OffsetDateTime) -> Vec<Finding> {
         check_node(node, &mut findings);
         check_certificates(state, node, now, &mut findings);
     }
-    for node in floor::unreleased_workers(state).filter(|it| !is_ready(it)) {
+    for node in floor::unreleased_workers(state).filter(|node| !is_ready(node)) {
         let problem =
             "the worker is offline, so it can't learn that it may trust Docker's managers";
         let fix = "start it before you continue. Otherwise, run `waxseal node rejoin` on it later, \
@@ -96,8 +96,9 @@ fn check_ca(state: &State, cluster: &Cluster, now: OffsetDateTime, findings: &mu
         .verdict(now)
         .objections
         .into_iter();
-    let objection = objections
-        .find(|it| it.is_from(Verifier::Docker) || it.problem == Problem::ExtendedKeyUsage);
+    let objection = objections.find(|objection| {
+        objection.is_from(Verifier::Docker) || objection.problem == Problem::ExtendedKeyUsage
+    });
     if root.root_rotation.is_some() || cluster.trusted_roots() != root.ca_cert {
         let problem = "a root rotation is in progress";
         findings.block("root-rotation", "", problem, "wait for it to finish");
@@ -112,8 +113,10 @@ fn check_ca(state: &State, cluster: &Cluster, now: OffsetDateTime, findings: &mu
         let problem = format!("Docker's managers can't use the swarm's root CA: {objection}");
         findings.block("root-unusable", "", &problem, rotate);
     }
-    let mut workers = state.nodes().filter(|it| it.role() == NodeRole::Worker);
-    if cluster.past_issuers.iter().any(|it| !it.target) && workers.any(|it| is_waxseal_node(it)) {
+    let mut workers = state.nodes().filter(|node| node.role() == NodeRole::Worker);
+    if cluster.past_issuers.iter().any(|issuer| !issuer.target)
+        && workers.any(|node| is_waxseal_node(node))
+    {
         let problem = "Waxseal's workers accept only the CAs that have signed so far, so they would \
                        reject Docker's managers after `docker swarm ca --rotate`";
         findings.block("retired-issuers", "", problem, rotate);
@@ -189,8 +192,9 @@ fn check_node(node: &Node, findings: &mut Findings) {
 fn check_certificates(state: &State, node: &Node, now: OffsetDateTime, findings: &mut Findings) {
     let (label, seconds) = (nodes::label(node), now.unix_timestamp());
     let mut records = state.certificates_of(&node.id);
-    let has_revoked = records
-        .any(|it| it.status_at(seconds) == CertificateStatus::Revoked && it.not_after > seconds);
+    let has_revoked = records.any(|record| {
+        record.status_at(seconds) == CertificateStatus::Revoked && record.not_after > seconds
+    });
     if has_revoked || is_revoked(state, node, now) {
         let problem = "Docker will accept the node's revoked certificates until they expire";
         let fix = format!("remove the node with `waxseal node rm --force {}`", node.id);
@@ -208,7 +212,7 @@ fn check_service(state: &State, service: &Service, findings: &mut Findings) {
     let Some(spec) = &service.spec().task else {
         return;
     };
-    for target in spec.networks.iter().map(|it| it.target.as_str()) {
+    for target in spec.networks.iter().map(|network| network.target.as_str()) {
         if ["none", "default"].contains(&target) {
             let problem = format!("Docker's managers can't attach services to network {target}");
             let fix = format!(
@@ -220,7 +224,9 @@ fn check_service(state: &State, service: &Service, findings: &mut Findings) {
         }
     }
     let mut tasks = state.tasks_of_service(&service.id);
-    if service.spec.as_ref().and_then(settings_of).is_some() || tasks.any(|it| uses_identity(it)) {
+    if service.spec.as_ref().and_then(settings_of).is_some()
+        || tasks.any(|task| uses_identity(task))
+    {
         let problem = "Docker can't issue or renew identities, so the service's TLS would fail";
         let fix = format!(
             "run `docker service update --label-add waxseal.identity=false {}` and wait for \
@@ -232,7 +238,7 @@ fn check_service(state: &State, service: &Service, findings: &mut Findings) {
     let mut tasks = state.tasks_of_service(&service.id);
     let has_labels = |spec: &ServiceSpec| !variables::requested(spec).is_empty();
     if service.spec.iter().any(has_labels)
-        || tasks.any(|it| !it.variables.is_empty() && !is_final(it))
+        || tasks.any(|task| !task.variables.is_empty() && !is_final(task))
     {
         let problem =
             "Docker can't set variables from secrets, so new tasks would start without them";
@@ -246,7 +252,8 @@ fn check_service(state: &State, service: &Service, findings: &mut Findings) {
     }
     let mut tasks = state.tasks_of_service(&service.id);
     if config_ids(spec).next().is_some()
-        && tasks.any(|it| (TaskState::Assigned..TaskState::Running).contains(&observed_state(it)))
+        && tasks
+            .any(|task| (TaskState::Assigned..TaskState::Running).contains(&observed_state(task)))
     {
         let problem = "a task that hasn't started yet may fail, because Docker's managers don't \
                        send the task's own copies of its configs";
@@ -263,7 +270,7 @@ fn check_service(state: &State, service: &Service, findings: &mut Findings) {
         let container = task.spec().container.as_ref();
         let node = state.node(&task.node_id);
         if is_running(task)
-            && container.is_some_and(|it| is_host_image(&it.image))
+            && container.is_some_and(|container| is_host_image(&container.image))
             && node.is_some_and(|node| node.role() == NodeRole::Manager)
         {
             let problem = "the task will stop, because Docker's managers can't run native tasks";

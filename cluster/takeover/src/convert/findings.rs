@@ -68,5 +68,5 @@ pub(super) fn finding(
 
 /// Replaces control characters, because names come from untrusted files and reach a terminal.
 pub(super) fn printable(text: &str) -> String {
-    text.replace(|it| !is_safe_to_display(it), "?")
+    text.replace(|c| !is_safe_to_display(c), "?")
 }

@@ -77,7 +77,7 @@ pub fn import(stock: StockState, cipher: Arc<dyn PayloadCipher>, now: OffsetDate
         counts,
         ..
     } = importer;
-    let state = converted.and_then(|()| restorer.finish().map_err(|it| it.to_string()));
+    let state = converted.and_then(|()| restorer.finish().map_err(|refusal| refusal.to_string()));
     let state: Option<State> = state
         .inspect_err(|cause| {
             let problem = format!("the swarm's state is inconsistent: {cause}");
@@ -143,7 +143,9 @@ impl Importer {
         for (id, bytes) in self.stock.store.objects(Kind::Volume) {
             let spec = Volume::decode(bytes).ok().and_then(|volume| volume.spec);
             let annotations = spec.and_then(|spec| spec.annotations);
-            let name = annotations.as_ref().map_or(id, |it| &it.name);
+            let name = annotations
+                .as_ref()
+                .map_or(id, |annotations| &annotations.name);
             let problem = "Waxseal doesn't support cluster volumes";
             let fix = format!(
                 "move its data to another kind of volume, and then run `docker volume update \
@@ -241,9 +243,9 @@ impl Importer {
             let extras: ServiceExtras = decode(Kind::Service, &id, &bytes)?;
             let label = services::label(&service);
             self.inspect(Kind::Service, &label, &bytes, &service, service.meta);
-            let has_outside = extras.spec.iter().any(|it| !it.networks.is_empty());
+            let has_outside = extras.spec.iter().any(|extras| !extras.networks.is_empty());
             let service = services::import(service, extras, &self.networks);
-            if has_outside && service.spec.iter().any(|it| !it.networks_beside_task) {
+            if has_outside && service.spec.iter().any(|spec| !spec.networks_beside_task) {
                 let problem = "Spec.Networks is left out; Docker ignores it because the task \
                                template also lists networks";
                 self.findings.notice("unknown-field", &label, problem, "");

@@ -168,9 +168,9 @@ fn effect(kind: Option<Kind>, field: u32) -> Option<Effect> {
 /// Reports the losses that need the name or the value of what is lost.
 fn check_values(state: &State, findings: &mut Findings) {
     let secrets = state.secrets();
-    let secrets = secrets.map(|it| ("secret", secret_name(it), it.history.as_deref()));
+    let secrets = secrets.map(|secret| ("secret", secret_name(secret), secret.history.as_deref()));
     let configs = state.configs();
-    let configs = configs.map(|it| ("config", config_name(it), it.history.as_deref()));
+    let configs = configs.map(|config| ("config", config_name(config), config.history.as_deref()));
     for (kind, name, history) in secrets.chain(configs) {
         if present_version(history) > present_version(None) {
             let problem = "Docker keeps only the current version, and won't update tasks that \
@@ -188,8 +188,8 @@ fn check_values(state: &State, findings: &mut Findings) {
             fix,
         );
     }
-    let recovery = state.cluster().and_then(|it| it.recovery);
-    if recovery.is_some_and(|it| !it.reviewed) {
+    let recovery = state.cluster().and_then(|cluster| cluster.recovery);
+    if recovery.is_some_and(|recovery| !recovery.reviewed) {
         let problem = "Docker won't warn that a recovery may have undone revocations";
         let fix = "review the credentials that `waxseal status` lists";
         findings.notice("recovery-warning", "", problem, fix);
@@ -221,9 +221,9 @@ fn check_values(state: &State, findings: &mut Findings) {
         );
     }
     // Only a value that was supplied since the takeover can have come from a sealed file.
-    let mut supplied = state.secrets().filter(|it| it.origin.is_none());
+    let mut supplied = state.secrets().filter(|secret| secret.origin.is_none());
     if state.secret_keys().is_ok()
-        && supplied.any(|it| !it.created_by.is_empty() || it.history.is_some())
+        && supplied.any(|secret| !secret.created_by.is_empty() || secret.history.is_some())
     {
         let problem = "Docker can't open sealed files, and would store one as the secret's value";
         let fix = "if a stack file uses a sealed file, declare that secret as external";
@@ -254,7 +254,7 @@ mod tests {
                 Some((line, number.parse::<u32>().ok()?))
             });
             let own: Vec<_> = fields
-                .filter(|it| kind.is_none() || it.1 >= FIRST_OWN_FIELD)
+                .filter(|field| kind.is_none() || field.1 >= FIRST_OWN_FIELD)
                 .collect();
             assert!(!own.is_empty(), "{name}");
             for (line, field) in own {

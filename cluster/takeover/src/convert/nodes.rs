@@ -65,7 +65,9 @@ pub(super) fn import(
     now: OffsetDateTime,
 ) -> Node {
     let addresses = stock.attachments.iter();
-    let addresses = addresses.filter_map(|it| networks.claim(it)).collect();
+    let addresses = addresses
+        .filter_map(|attachment| networks.claim(attachment))
+        .collect();
     let mut node = shared_fields(stock);
     // `docker node update` resets the membership, and Docker ignores it.
     let spec = node.spec.get_or_insert_default();
@@ -76,7 +78,7 @@ pub(super) fn import(
     let root = &cluster.root_ca().ca_cert;
     let chains = [own_chain, &stored.certificate].into_iter();
     let mut known = chains.filter_map(|chain| certificate_from_root(chain, root));
-    let known = known.find(|it| it.cn == node.id);
+    let known = known.find(|cert| cert.cn == node.id);
     let certificate = known.unwrap_or_else(|| issued(&node.id, node.role()));
     let keys = cluster.network_keys.as_ref().and_then(|it| it.present());
     let meta = node.meta.unwrap_or_default();
@@ -116,16 +118,18 @@ pub(super) fn export(node: &Node, state: &State) -> Node {
     // Docker releases a node's address in a network as soon as its last task there has ended.
     let is_needed = |attachment: &NetworkAttachment| {
         let network = attachment.network.as_deref();
-        network.filter(|it| !it.is_removed).is_some_and(|network| {
-            let live = state.tasks_of_node(&node.id).filter(|it| !is_final(it));
-            let mut addresses = live.flat_map(|task| &task.addresses);
-            network.spec().ingress || addresses.any(|it| it.network_id == network.id)
-        })
+        network
+            .filter(|network| !network.is_removed)
+            .is_some_and(|network| {
+                let live = state.tasks_of_node(&node.id).filter(|task| !is_final(task));
+                let mut addresses = live.flat_map(|task| &task.addresses);
+                network.spec().ingress || addresses.any(|address| address.network_id == network.id)
+            })
     };
     let mut stock = shared_fields(node.clone());
     stock.attachments = state.attachments_of_node(node);
     stock.attachments.retain(is_needed);
-    stock.vxlan_udp_port = state.cluster().map_or(0, |it| it.data_path_port);
+    stock.vxlan_udp_port = state.cluster().map_or(0, |cluster| cluster.data_path_port);
     if node.role() == NodeRole::Manager && is_waxseal_node(node) {
         // The engine's certificate outlasts this one. If the node is removed, Docker bans it only
         // until its recorded certificate expires, or permanently if there is none.
@@ -134,7 +138,7 @@ pub(super) fn export(node: &Node, state: &State) -> Node {
     // A manager's node passes to its Docker Engine. Waxseal workers stay as they are.
     let engine = stock.description.as_mut().and_then(|it| it.engine.as_mut());
     if let Some(engine) = engine.filter(|_| node.role() == NodeRole::Manager) {
-        engine.plugins.retain(|it| it.r#type != PLUGIN_TYPE);
+        engine.plugins.retain(|plugin| plugin.r#type != PLUGIN_TYPE);
         engine.labels.remove(LABEL_NATIVE_TASKS);
         engine.labels.remove(LABEL_VERSION);
     }
@@ -146,7 +150,7 @@ pub fn cancel_role_changes(store: &mut Store, members: &[RaftMember]) {
     let settled = store.objects(Kind::Node).filter_map(|(id, bytes)| {
         let stored = Node::decode(bytes).ok()?;
         let mut node = stored.clone();
-        if members.iter().any(|it| it.node_id == id) {
+        if members.iter().any(|member| member.node_id == id) {
             node.set_role(NodeRole::Manager);
         }
         node.spec.as_mut()?.desired_role = node.role;
@@ -165,7 +169,7 @@ pub(super) fn check(
     now: OffsetDateTime,
     findings: &mut Findings,
 ) {
-    let is_member = stock.members.iter().any(|it| it.node_id == node.id);
+    let is_member = stock.members.iter().any(|member| member.node_id == node.id);
     if is_changing_role(node) || (is_member && node.role() != NodeRole::Manager) {
         let problem = "the node is being promoted or demoted";
         let fix = "wait for the change to finish, or undo it with `docker node promote` or \
@@ -195,7 +199,9 @@ pub(super) fn is_changing_role(node: &Node) -> bool {
 
 /// Returns the major and minor version of a node's Docker Engine.
 pub(super) fn engine_release(node: &Node) -> Option<(u32, u32)> {
-    let mut numbers = engine_version(node).split('.').map(|it| it.parse().ok());
+    let mut numbers = engine_version(node)
+        .split('.')
+        .map(|part| part.parse().ok());
     Some((numbers.next()??, numbers.next()??))
 }
 
@@ -205,12 +211,12 @@ fn engine_version(node: &Node) -> &str {
 
 /// Keeps the fields that Docker and Waxseal both store.
 fn shared_fields(node: Node) -> Node {
-    let certificate = node.certificate.map(|it| Certificate {
-        role: it.role,
-        csr: it.csr,
-        status: it.status,
-        certificate: it.certificate,
-        cn: it.cn,
+    let certificate = node.certificate.map(|cert| Certificate {
+        role: cert.role,
+        csr: cert.csr,
+        status: cert.status,
+        certificate: cert.certificate,
+        cn: cert.cn,
         ..Certificate::default()
     });
     Node {
@@ -240,13 +246,14 @@ fn issued(node_id: &str, role: NodeRole) -> Certificate {
 /// Returns when a certificate would expire if it were issued now.
 fn latest_expiry(cluster: &Cluster, now: OffsetDateTime) -> Timestamp {
     let lifetime = cluster.spec().ca_config().node_cert_expiry;
-    let lifetime = lifetime.map_or(0, |it| it.seconds);
+    let lifetime = lifetime.map_or(0, |span| span.seconds);
     let lifetime = lifetime.max(DEFAULT_LIFETIME_SECS);
     timestamp(now.saturating_add(time::Duration::seconds(lifetime)))
 }
 
 fn check_engine(node: &Node, findings: &mut Findings) {
-    if !is_waxseal_node(node) && engine_release(node).is_some_and(|it| it < OLDEST_ENGINE) {
+    if !is_waxseal_node(node) && engine_release(node).is_some_and(|release| release < OLDEST_ENGINE)
+    {
         let (version, (major, minor)) = (engine_version(node), OLDEST_ENGINE);
         let problem = format!(
             "the node runs Docker Engine {version}, but Waxseal requires {major}.{minor} or later"
@@ -287,7 +294,7 @@ fn check_certificate(
     // Docker rejects an expired certificate too, so the move doesn't make that worse.
     let is_expired = known
         .not_after
-        .is_some_and(|it| it.seconds < now.unix_timestamp());
+        .is_some_and(|at| at.seconds < now.unix_timestamp());
     let severity = Severity::blocker_if(is_ready(node) && !is_expired);
     let error = chain_text(&error);
     let problem = format!("Waxseal will reject the node's certificate: {error}");

@@ -51,7 +51,7 @@ pub(super) fn review(state: &State, now: OffsetDateTime, findings: &mut Findings
 fn check_subnets(state: &State, findings: &mut Findings) {
     let mut earlier: Vec<(&Network, Cidr, Ipv4Addr)> = Vec::new();
     let mut ids = BTreeMap::new();
-    for network in state.networks().filter(|it| is_overlay(it)) {
+    for network in state.networks().filter(|network| is_overlay(network)) {
         let mut block = |code, problem: &str| {
             let fix = replace_fix(network, "with another subnet");
             findings.block(code, &networks::label(network), problem, &fix);
@@ -61,7 +61,7 @@ fn check_subnets(state: &State, findings: &mut Findings) {
             state.subnet_usage(network).len(),
             vxlan_ids(network).count(),
         ];
-        let is_ipv6 = configs.iter().any(|it| it.subnet.contains(':'));
+        let is_ipv6 = configs.iter().any(|ipam| ipam.subnet.contains(':'));
         if !is_ipv6 && (configs.is_empty() || counts != [configs.len(); 2]) {
             let problem = "each subnet needs a gateway, a VXLAN ID, and an address for tasks";
             block("network-incomplete", problem);
@@ -147,7 +147,7 @@ fn check_service(state: &State, service: &Service, findings: &mut Findings) {
         is_running(task)
             && state
                 .node(&task.node_id)
-                .is_some_and(|it| is_waxseal_node(it))
+                .is_some_and(|node| is_waxseal_node(node))
     };
     let mut tasks = state.tasks_of_service(&service.id);
     if is_host_image(&container.image) && !tasks.any(|task| is_native(task)) {
@@ -165,7 +165,7 @@ fn check_service(state: &State, service: &Service, findings: &mut Findings) {
     }
     let allocated = service.endpoint();
     let lacks_address = services::networks_with_virtual_ip(service)
-        .filter(|id| state.network(id).is_some_and(|it| is_overlay(it)))
+        .filter(|id| state.network(id).is_some_and(|network| is_overlay(network)))
         .any(|id| allocated.virtual_ips.iter().all(|ip| ip.network_id != id));
     if lacks_address || allocated.ports.len() < spec.endpoint().ports.len() {
         let problem = "Docker hasn't allocated the service's virtual IPs or published ports";
@@ -182,7 +182,7 @@ fn check_task(state: &State, task: &Task, findings: &mut Findings) {
         return;
     };
     let service = state.service(&task.service_id);
-    let label = service.map_or_else(|| label(task), |it| services::label(it));
+    let label = service.map_or_else(|| label(task), |service| services::label(service));
     if secret_ids(spec).any(|id| state.secret(id).is_none())
         || config_ids(spec).any(|id| state.config(id).is_none())
     {
@@ -206,13 +206,14 @@ fn check_task(state: &State, task: &Task, findings: &mut Findings) {
 fn report_plans(state: &State, now: OffsetDateTime, findings: &mut Findings) {
     let planned = run_plans(state.clone(), now);
     for task in state.tasks().filter(|task| is_running(task)) {
-        let is_stopped = planned.task(&task.id).is_none_or(|it| !is_running(it));
+        let is_stopped = planned.task(&task.id).is_none_or(|task| !is_running(task));
         let service = planned.service(&task.service_id);
         let node = state.node(&task.node_id).map(|node| &**node);
         let availability = node.map(|node| node.spec().availability());
         // An update replaces a few tasks at a time, so the plans haven't reached all of them.
         let is_updated = availability != Some(Availability::Pause)
-            && service.is_some_and(|it| is_updating(it) && !is_current(it, task, node));
+            && service
+                .is_some_and(|service| is_updating(service) && !is_current(service, task, node));
         let state = node.map(|node| node.status().state());
         let problem = if is_updated {
             "the task will be replaced by an unfinished update of its service"
@@ -231,7 +232,7 @@ fn report_plans(state: &State, now: OffsetDateTime, findings: &mut Findings) {
             "",
         );
     }
-    for service in planned.services().filter(|it| !is_updating(it)) {
+    for service in planned.services().filter(|service| !is_updating(service)) {
         let tasks = planned.tasks_of_service(&service.id);
         let new = tasks.filter(|task| state.task(&task.id).is_none()).count();
         if new > 0 {

@@ -29,7 +29,7 @@ pub(super) fn import(mut service: Service, extras: ServiceExtras, networks: &Net
         let task = spec.task.get_or_insert_default();
         defaults::import(task);
         // Docker uses the deprecated list only if the task template has none.
-        let outside = extras.map(|it| it.networks).unwrap_or_default();
+        let outside = extras.map(|extras| extras.networks).unwrap_or_default();
         spec.networks_beside_task = task.networks.is_empty() && !outside.is_empty();
         if spec.networks_beside_task {
             task.networks = outside;
@@ -51,7 +51,8 @@ pub(super) fn check(service: &Service, networks: &Networks, findings: &mut Findi
     let (name, label) = (service_name(service), label(service));
     let spec = service.spec.as_ref().filter(|spec| spec.mode.is_some());
     let task = spec.and_then(|spec| spec.task.as_deref());
-    let Some((task, container)) = task.and_then(|it| Some((it, it.container.as_ref()?))) else {
+    let Some((task, container)) = task.and_then(|spec| Some((spec, spec.container.as_ref()?)))
+    else {
         let problem = "the service uses a plugin runtime, or another runtime or mode that Waxseal \
                        doesn't support";
         let fix = format!(
@@ -62,7 +63,7 @@ pub(super) fn check(service: &Service, networks: &Networks, findings: &mut Findi
         return findings.block("service-runtime", &label, problem, &fix);
     };
     let mounts = container.mounts.iter();
-    for mount in mounts.filter(|it| it.r#type() == mount::Type::Cluster) {
+    for mount in mounts.filter(|mount| mount.r#type() == mount::Type::Cluster) {
         let problem = "Waxseal doesn't support cluster volumes";
         let target = &mount.target;
         let fix = format!(
@@ -75,7 +76,7 @@ pub(super) fn check(service: &Service, networks: &Networks, findings: &mut Findi
     if let Some(spec) = service
         .spec
         .as_ref()
-        .filter(|it| !variables::requested(it).is_empty())
+        .filter(|spec| !variables::requested(spec).is_empty())
     {
         let problem = match variables::label_problem(spec) {
             Some(problem) => format!("Waxseal will reject the service's new tasks: {problem}"),
@@ -127,7 +128,7 @@ pub(super) fn export(
         }
     }
     let local = networks_with_virtual_ip(&service);
-    let local = local.filter(|id| !state.network(id).is_some_and(|it| is_overlay(it)));
+    let local = local.filter(|id| !state.network(id).is_some_and(|network| is_overlay(network)));
     virtual_ips.extend(local.map(|id| VirtualIp {
         network_id: id.to_owned(),
         addr: String::new(),

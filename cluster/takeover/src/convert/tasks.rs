@@ -42,7 +42,7 @@ pub(super) fn import(mut task: Task, service: Option<&Service>, networks: &mut N
     // The task keeps its copies of predefined and removed networks.
     task.networks.retain(|attachment| {
         let network = attachment.network.as_ref();
-        network.is_some_and(|it| !networks.imported.contains_key(&it.id))
+        network.is_some_and(|network| !networks.imported.contains_key(&network.id))
     });
     if let Some(endpoint) = &mut task.endpoint {
         endpoint.virtual_ips = Vec::new();
@@ -86,7 +86,7 @@ pub(super) fn export(
     let sent = state.task_for_node(stored);
     (task.networks, task.endpoint) = (sent.networks, sent.endpoint);
     if let Some(spec) = &mut task.spec {
-        let is_outside = service_spec.is_some_and(|it| it.networks_beside_task)
+        let is_outside = service_spec.is_some_and(|spec| spec.networks_beside_task)
             && template.is_some_and(|template| template.networks == spec.networks);
         defaults::export(spec, engine);
         use_stock_networks(spec, &mut task.networks, predefined);
@@ -132,9 +132,9 @@ fn outside_networks(
     let own: Vec<_> = attachments.iter().filter_map(requested).collect();
     let service = service.filter(|spec| spec.networks_beside_task);
     let listed = service.map_or(&[][..], |spec| &spec.task().networks);
-    let targets = own.iter().map(|it| &it.target);
+    let targets = own.iter().map(|network| &network.target);
     let is_unallocated = observed == TaskState::New && own.is_empty();
-    if is_unallocated || targets.eq(listed.iter().map(|it| &it.target)) {
+    if is_unallocated || targets.eq(listed.iter().map(|network| &network.target)) {
         listed.to_vec()
     } else {
         own
@@ -185,8 +185,10 @@ fn use_stock_networks(
             continue;
         };
         asked.target.clone_from(&network.id);
-        let mut attached = attachments.iter().flat_map(|it| &it.network);
-        if !attached.any(|it| it.id == network.id) {
+        let mut attached = attachments
+            .iter()
+            .flat_map(|attachment| &attachment.network);
+        if !attached.any(|other| other.id == network.id) {
             attachments.push(NetworkAttachment {
                 network: Some(network.clone().into()),
                 ..NetworkAttachment::default()

@@ -37,50 +37,65 @@ fn labels_for_variables_are_only_a_notice() {
     let entry = [&[10, 13][..], b"waxseal.env.A", &[18, 1], b"a"].concat();
     swarm.merge(Kind::Service, &[3, 1, 2], &entry);
     let imported = swarm.import();
-    let found = imported.findings.iter().find(|it| it.code == "variables");
+    let found = imported
+        .findings
+        .iter()
+        .find(|finding| finding.code == "variables");
     assert!(found.unwrap().problem.contains("will reject"));
     assert!(imported.state.is_some());
 }
 
 #[test]
 fn an_unusable_ca_blocks_the_import() {
-    blocks("root-rotation", |it| it.merge(Kind::Cluster, &[4, 5], b""));
-    blocks("external-ca", |it| it.merge(Kind::Cluster, &[4, 1], b""));
+    blocks("root-rotation", |swarm| {
+        swarm.merge(Kind::Cluster, &[4, 5], b"")
+    });
+    blocks("external-ca", |swarm| {
+        swarm.merge(Kind::Cluster, &[4, 1], b"")
+    });
     let external = ExternalCa {
         url: "https://ca.example".into(),
         ..ExternalCa::default()
     };
     let external = external.encode_to_vec();
-    blocks("external-ca", |it| {
-        it.merge(Kind::Cluster, &[3, 6, 2], &external);
+    blocks("external-ca", |swarm| {
+        swarm.merge(Kind::Cluster, &[3, 6, 2], &external);
     });
-    blocks("root-unusable", |it| it.now += Duration::days(21 * 365));
-    blocks("root-unusable", |it| {
-        let other = RootAuthority::generate(it.now).unwrap();
-        it.merge(Kind::Cluster, &[4, 1], other.key_pem().as_bytes());
+    blocks("root-unusable", |swarm| {
+        swarm.now += Duration::days(21 * 365)
+    });
+    blocks("root-unusable", |swarm| {
+        let other = RootAuthority::generate(swarm.now).unwrap();
+        swarm.merge(Kind::Cluster, &[4, 1], other.key_pem().as_bytes());
     });
 }
 
 #[test]
 fn malformed_tokens_and_keys_block_the_import() {
     let token = format!("SWMTKN-1-{}-{}", "0".repeat(50), "0".repeat(25));
-    let found = blocks("join-token", |it| {
-        it.merge(Kind::Cluster, &[4, 4, 1], token.as_bytes());
+    let found = blocks("join-token", |swarm| {
+        swarm.merge(Kind::Cluster, &[4, 4, 1], token.as_bytes());
     });
     assert!(!format!("{found:?}").contains("SWMTKN"));
-    blocks("unlock-key", |it| it.merge(Kind::Cluster, &[3, 8], &[8, 1]));
-    blocks("network-keys", |it| it.merge(Kind::Cluster, &[5, 3], b"a"));
-    blocks("fips", |it| it.append(Kind::Cluster, &[10 << 3, 1]));
+    blocks("unlock-key", |swarm| {
+        swarm.merge(Kind::Cluster, &[3, 8], &[8, 1])
+    });
+    blocks("network-keys", |swarm| {
+        swarm.merge(Kind::Cluster, &[5, 3], b"a")
+    });
+    blocks("fips", |swarm| swarm.append(Kind::Cluster, &[10 << 3, 1]));
 }
 
 #[test]
 fn damaged_objects_block_the_import() {
-    blocks("damaged-state", |it| it.append(Kind::Task, &[0xff]));
-    blocks("damaged-state", |it| drop(it.store.take(Kind::Cluster)));
-    blocks("damaged-state", |it| drop(it.store.take(Kind::Node)));
-    blocks("damaged-state", |it| it.last_index = u64::MAX);
-    blocks("damaged-state", |it| {
-        it.merge(Kind::Service, &[3, 1, 1], b"same");
+    blocks("damaged-state", |swarm| swarm.append(Kind::Task, &[0xff]));
+    blocks("damaged-state", |swarm| {
+        drop(swarm.store.take(Kind::Cluster))
+    });
+    blocks("damaged-state", |swarm| drop(swarm.store.take(Kind::Node)));
+    blocks("damaged-state", |swarm| swarm.last_index = u64::MAX);
+    blocks("damaged-state", |swarm| {
+        swarm.merge(Kind::Service, &[3, 1, 1], b"same");
     });
 }
 
@@ -108,10 +123,12 @@ fn unsupported_nodes_block_the_import() {
             spec.set_desired_role(NodeRole::Worker);
         });
     });
-    blocks("engine-version", |it| {
-        it.merge(Kind::Node, &[4, 4, 1], b"19.03.15");
+    blocks("engine-version", |swarm| {
+        swarm.merge(Kind::Node, &[4, 4, 1], b"19.03.15");
     });
-    blocks("windows", |it| it.merge(Kind::Node, &[4, 2, 2], b"windows"));
+    blocks("windows", |swarm| {
+        swarm.merge(Kind::Node, &[4, 2, 2], b"windows")
+    });
     blocks("node-certificate", |swarm| {
         let other = Swarm::recorded("20.10-snapshot");
         let mut node = other.all::<Node>(Kind::Node).remove(0);
@@ -123,13 +140,13 @@ fn unsupported_nodes_block_the_import() {
 
 #[test]
 fn plugins_and_extensions_block_the_import() {
-    let found = blocks("secret-driver", |it| {
-        it.merge(Kind::Secret, &[3, 4, 1], b"vault\n");
+    let found = blocks("secret-driver", |swarm| {
+        swarm.merge(Kind::Secret, &[3, 4, 1], b"vault\n");
     });
     assert_eq!(found.object, "secret db-password");
     assert!(found.problem.ends_with("vault?"), "{found:?}");
-    blocks("extension", |it| it.put(Kind::Extension, "id", &()));
-    blocks("extension", |it| it.put(Kind::Resource, "id", &()));
+    blocks("extension", |swarm| swarm.put(Kind::Extension, "id", &()));
+    blocks("extension", |swarm| swarm.put(Kind::Resource, "id", &()));
     let found = blocks("cluster-volume", |swarm| {
         swarm.put(Kind::Volume, "id", &());
         swarm.merge(Kind::Volume, &[3, 1, 1], b"data");
@@ -144,8 +161,8 @@ fn plugins_and_extensions_block_the_import() {
         });
     });
     blocks("service-runtime", |swarm| {
-        swarm.edit(Kind::Service, |it: &mut Service| {
-            it.spec.as_mut().unwrap().task = None
+        swarm.edit(Kind::Service, |service: &mut Service| {
+            service.spec.as_mut().unwrap().task = None
         });
         swarm.merge(Kind::Service, &[3, 2, 10, 1], b"plugin");
     });
@@ -169,8 +186,8 @@ fn a_running_task_that_cannot_be_sent_blocks_the_import() {
 
 #[test]
 fn an_unknown_setting_is_named() {
-    let found = blocks("unknown-field", |it| {
-        it.merge(Kind::Service, &[3, 2, 1, 77], b"new");
+    let found = blocks("unknown-field", |swarm| {
+        swarm.merge(Kind::Service, &[3, 2, 1, 77], b"new");
     });
     assert_eq!(found.object, "service agent");
     let expected = "Waxseal can't store protobuf field 77 of Spec.TaskTemplate.ContainerSpec";
@@ -179,24 +196,26 @@ fn an_unknown_setting_is_named() {
 
 #[test]
 fn unsupported_networks_block_the_import() {
-    let network = |code, change: fn(&mut Network)| blocks(code, |it| it.edit_backend(change));
+    let network = |code, change: fn(&mut Network)| blocks(code, |swarm| swarm.edit_backend(change));
     fn driver(name: &str) -> Option<Driver> {
         Some(Driver {
             name: name.into(),
             ..Driver::default()
         })
     }
-    network("ipv6-overlay", |it| {
-        it.spec.as_mut().unwrap().ipv6_enabled = true;
+    network("ipv6-overlay", |network| {
+        network.spec.as_mut().unwrap().ipv6_enabled = true;
     });
-    network("ipam-driver", |it| {
-        it.ipam.as_mut().unwrap().driver = driver("infoblox");
+    network("ipam-driver", |network| {
+        network.ipam.as_mut().unwrap().driver = driver("infoblox");
     });
-    network("network-driver", |it| it.driver_state = driver("weave"));
-    network("network-unallocated", |it| it.driver_state = None);
+    network("network-driver", |network| {
+        network.driver_state = driver("weave")
+    });
+    network("network-unallocated", |network| network.driver_state = None);
     blocks("network-incomplete", |swarm| {
         drop(swarm.store.take(Kind::Task));
-        swarm.edit_backend(|it| it.driver_state = driver("overlay"));
+        swarm.edit_backend(|network| network.driver_state = driver("overlay"));
     });
 }
 
@@ -211,13 +230,17 @@ fn address_conflicts_block_the_import() {
     let found = blocks("address-conflict", |swarm| {
         swarm.edit_backend(|network| {
             let options = &mut network.driver_state.as_mut().unwrap().options;
-            options.values_mut().for_each(|it| *it = "4096".into());
+            options
+                .values_mut()
+                .for_each(|value| *value = "4096".into());
         });
     });
     assert!(found.problem.contains("VXLAN ID 4096"), "{found:?}");
     let found = blocks("address-conflict", |swarm| {
         drop(swarm.store.take(Kind::Task));
-        swarm.edit_backend(|it| it.ipam.as_mut().unwrap().configs[0].subnet = "10.0.0.0/8".into());
+        swarm.edit_backend(|network| {
+            network.ipam.as_mut().unwrap().configs[0].subnet = "10.0.0.0/8".into()
+        });
     });
     assert!(found.problem.contains("overlaps"), "{found:?}");
 }

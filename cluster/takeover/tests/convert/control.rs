@@ -85,8 +85,8 @@ fn stock_managers_lose_their_certificates_and_keep_their_role_only_with_a_succes
     let roles = ids.each_ref().map(|id| state.node(id).unwrap().role());
     let expected = [NodeRole::Manager, NodeRole::Manager, NodeRole::Worker];
     assert_eq!(roles, expected);
-    let status = |it: Certificate| {
-        let record = state.certificate(&it.serial).unwrap();
+    let status = |cert: Certificate| {
+        let record = state.certificate(&cert.serial).unwrap();
         record.status_at(swarm.now.unix_timestamp())
     };
     let stock = certificate(&swarm.certificate).unwrap();
@@ -111,8 +111,9 @@ fn a_manager_that_is_still_moving_is_marked_down_only_after_15_minutes() {
         let elapsed = Duration::minutes(minutes);
         let plan = check_nodes(&state, &|_| None, elapsed, swarm.now + elapsed);
         let observed = plan.observations.into_iter();
-        let down = observed.filter(|it| it.status.as_ref().unwrap().state() == NodeState::Down);
-        down.map(|it| it.node_id).collect()
+        let down = observed
+            .filter(|observation| observation.status.as_ref().unwrap().state() == NodeState::Down);
+        down.map(|observation| observation.node_id).collect()
     };
     assert_eq!(down_after(14), [ids[1].clone()].into());
     assert_eq!(down_after(15), ids.clone().into());
@@ -198,7 +199,7 @@ proptest! {
                 state.apply(Command::new(Actor::default(), timestamp(swarm.now), op)).unwrap();
             }
             prop_assert_eq!(state.takeover().is_none(), model.is_finished);
-            let first = state.takeover().map_or("", |it| &it.first_to_return);
+            let first = state.takeover().map_or("", |takeover| &takeover.first_to_return);
             prop_assert_eq!(first, if model.is_frozen { &ids[1] } else { "" });
             prop_assert_eq!(state.unconfirmed_managers().count(), 3 - model.confirmed.len());
         }

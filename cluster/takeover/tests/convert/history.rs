@@ -60,7 +60,9 @@ fn a_node_that_has_been_down_for_years_is_kept() {
 fn tasks_keep_the_networks_and_secrets_that_were_removed() {
     let mut swarm = Swarm::new();
     let networks = swarm.all::<Network>(Kind::Network);
-    let backend = networks.iter().find(|it| network_name(it) == "backend");
+    let backend = networks
+        .iter()
+        .find(|network| network_name(network) == "backend");
     let id = &backend.unwrap().id;
     swarm.store.remove(Kind::Network, id);
     drop(swarm.store.take(Kind::Secret));
@@ -84,7 +86,7 @@ fn an_unassigned_task_gets_its_addresses_when_it_is_assigned() {
     assert!(
         state
             .tasks_of_service(&id)
-            .all(|it| it.addresses.is_empty())
+            .all(|task| task.addresses.is_empty())
     );
     swarm.store = export(&state).unwrap().store;
     let tasks = swarm.all::<Task>(Kind::Task);

@@ -161,7 +161,11 @@ impl Swarm {
     #[track_caller]
     fn state(&self, expected: &[&str]) -> State {
         let imported = self.import();
-        let codes: Vec<_> = imported.findings.iter().map(|it| it.code).collect();
+        let codes: Vec<_> = imported
+            .findings
+            .iter()
+            .map(|finding| finding.code)
+            .collect();
         assert_eq!(codes, expected, "{:#?}", imported.findings);
         imported.state.unwrap()
     }
@@ -174,13 +178,19 @@ impl Swarm {
 }
 
 fn codes(findings: &[Finding], severity: Severity) -> Vec<&str> {
-    let findings = findings.iter().filter(|it| it.severity == severity);
-    let mut codes: Vec<_> = findings.map(|it| it.code).collect();
+    let findings = findings
+        .iter()
+        .filter(|finding| finding.severity == severity);
+    let mut codes: Vec<_> = findings.map(|finding| finding.code).collect();
     codes.dedup();
     codes
 }
 
 fn web(state: &State) -> Service {
     let mut services = state.services();
-    Service::clone(services.find(|it| service_name(it) == "web").unwrap())
+    Service::clone(
+        services
+            .find(|service| service_name(service) == "web")
+            .unwrap(),
+    )
 }

@@ -45,8 +45,8 @@ fn recorded_swarms_import_without_findings() {
         let secret = state.secrets().next().unwrap();
         assert_eq!(*state.secret_payload(&secret.id).unwrap(), b"hunter2");
         let cluster = state.cluster().unwrap();
-        let key = cluster.unlock_key.as_ref().map(|it| it.key.clone());
-        assert!(key == unlock_key(name).map(|it| it.expose_bytes().to_vec()));
+        let key = cluster.unlock_key.as_ref().map(|record| record.key.clone());
+        assert!(key == unlock_key(name).map(|key| key.expose_bytes().to_vec()));
         let root = cluster.root_ca.as_ref().unwrap();
         SigningCa::current(cluster).load(swarm.now).unwrap();
         let record = state.certificates_of(&swarm.own.node_id).next().unwrap();
@@ -71,7 +71,7 @@ fn engines_get_the_tasks_and_addresses_that_docker_sent() {
         let mut stock = swarm.all::<Node>(Kind::Node).remove(0).attachments;
         let mut sent = state.attachments_of_node(state.node(&swarm.own.node_id).unwrap());
         for attachments in [&mut stock, &mut sent] {
-            attachments.sort_by_key(|it| it.addresses.clone());
+            attachments.sort_by_key(|attachment| attachment.addresses.clone());
         }
         assert_eq!(sent, stock);
     }
@@ -104,7 +104,11 @@ fn removed_nodes_stay_banned() {
     assert!(swarm.state(&[]).is_banned("removed"));
     // Docker crashes unless the ID is followed by a value, even an empty one.
     let (_, cluster) = swarm.store.objects(Kind::Cluster).next().unwrap();
-    assert!(cluster.windows(9).any(|it| it == b"removed\x12\x00"));
+    assert!(
+        cluster
+            .windows(9)
+            .any(|window| window == b"removed\x12\x00")
+    );
 }
 
 #[test]
@@ -129,7 +133,7 @@ fn operation(state: &State, step: usize, [action, pick, size]: [usize; 3]) -> Op
         name: format!("object{step}"),
         ..Annotations::default()
     });
-    let mut targets: Vec<_> = state.networks().map(|it| it.id.clone()).collect();
+    let mut targets: Vec<_> = state.networks().map(|network| network.id.clone()).collect();
     targets.extend(["host", "bridge"].map(String::from));
     let target = targets[pick % targets.len()].clone();
     let services: Vec<_> = state.services().collect();
@@ -194,8 +198,8 @@ fn settle(swarm: &mut Swarm, state: &mut State) {
         }
         let changes = schedule(state, swarm.now);
         swarm.apply(state, Op::ChangeTasks(ChangeTasks { changes }));
-        let tasks = state.tasks().filter(|it| !is_final(it));
-        let tasks = tasks.filter(|it| observed_state(it) >= TaskState::Assigned);
+        let tasks = state.tasks().filter(|task| !is_final(task));
+        let tasks = tasks.filter(|task| observed_state(task) >= TaskState::Assigned);
         let reports = tasks.map(|task| TaskReport {
             task_id: task.id.clone(),
             status: Some(TaskStatus {
@@ -262,7 +266,7 @@ fn unset_settings_take_the_form_that_the_next_update_gives_them() {
         }
         let state = swarm.state(&[]);
         let service = web(&state);
-        let tasks = state.tasks_of_service(&service.id).map(|it| &it.spec);
+        let tasks = state.tasks_of_service(&service.id).map(|task| &task.spec);
         for spec in tasks.chain([&service.spec.as_ref().unwrap().task]) {
             let container = spec.as_ref().unwrap().container.as_ref().unwrap();
             assert_eq!(container.healthcheck, Some(HealthConfig::default()));

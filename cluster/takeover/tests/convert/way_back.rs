@@ -46,33 +46,36 @@ fn reports(severity: Severity, code: &str, change: impl FnOnce(&mut StateSnapsho
 #[test]
 fn a_ca_that_docker_cannot_use_blocks_the_way_back() {
     let blocks = |code, change: fn(&mut Cluster)| {
-        reports(Severity::Blocker, code, |it| {
-            change(it.cluster.as_mut().unwrap())
+        reports(Severity::Blocker, code, |state| {
+            change(state.cluster.as_mut().unwrap())
         });
     };
-    blocks("root-rotation", |it| {
-        it.root_ca
+    blocks("root-rotation", |cluster| {
+        cluster
+            .root_ca
             .as_mut()
             .unwrap()
             .root_rotation
             .get_or_insert_default();
     });
-    blocks("external-ca", |it| {
-        it.root_ca.as_mut().unwrap().ca_key.clear()
+    blocks("external-ca", |cluster| {
+        cluster.root_ca.as_mut().unwrap().ca_key.clear()
     });
-    blocks("intermediate-ca", |it| it.signing_way = b"chain".into());
+    blocks("intermediate-ca", |cluster| {
+        cluster.signing_way = b"chain".into()
+    });
 }
 
 #[test]
 fn a_workers_issuer_allowlist_blocks_the_way_back() {
-    let retire = |it: &mut StateSnapshot| {
-        let cluster = it.cluster.as_mut().unwrap();
+    let retire = |state: &mut StateSnapshot| {
+        let cluster = state.cluster.as_mut().unwrap();
         cluster.past_issuers.push(Default::default());
     };
     reports(Severity::Notice, "retired-issuers", retire);
-    reports(Severity::Blocker, "retired-issuers", |it| {
-        retire(it);
-        let worker = &mut it.nodes[0];
+    reports(Severity::Blocker, "retired-issuers", |state| {
+        retire(state);
+        let worker = &mut state.nodes[0];
         worker.manager_status = None;
         worker.set_role(NodeRole::Worker);
         worker
@@ -86,21 +89,21 @@ fn a_workers_issuer_allowlist_blocks_the_way_back() {
 #[test]
 fn unsettled_nodes_block_the_way_back() {
     let blocks = |code, change: fn(&mut Node)| {
-        reports(Severity::Blocker, code, |it| change(&mut it.nodes[0]));
+        reports(Severity::Blocker, code, |state| change(&mut state.nodes[0]));
     };
-    blocks("node-approval", |it| {
-        it.restored = Some(RestoredNode::default())
+    blocks("node-approval", |node| {
+        node.restored = Some(RestoredNode::default())
     });
-    blocks("role-change", |it| it.set_role(NodeRole::Worker));
-    blocks("role-change", |it| it.manager_status = None);
-    blocks("engine-adoption", |it| {
-        it.engine_move = Some(EngineMove::default())
+    blocks("role-change", |node| node.set_role(NodeRole::Worker));
+    blocks("role-change", |node| node.manager_status = None);
+    blocks("engine-adoption", |node| {
+        node.engine_move = Some(EngineMove::default())
     });
-    blocks("manager-not-ready", |it| {
-        it.status.as_mut().unwrap().set_state(NodeState::Down);
+    blocks("manager-not-ready", |node| {
+        node.status.as_mut().unwrap().set_state(NodeState::Down);
     });
     blocks("manager-without-engine", |node| {
-        plugins(node).retain(|it| it.name != PLUGIN_ENGINE);
+        plugins(node).retain(|plugin| plugin.name != PLUGIN_ENGINE);
     });
 }
 
@@ -114,7 +117,9 @@ fn a_task_with_configs_is_named_until_it_runs() {
         });
         let findings = check_export(&state, Swarm::new().now);
         assert_eq!(
-            findings.iter().any(|it| it.code == "config-starting"),
+            findings
+                .iter()
+                .any(|finding| finding.code == "config-starting"),
             is_named
         );
     }
@@ -142,11 +147,14 @@ fn variables_from_secrets_block_the_way_back_until_their_tasks_are_gone() {
 #[test]
 fn a_service_without_networking_blocks_the_way_back() {
     reports(Severity::Blocker, "network-none", |snapshot| {
-        let specs = snapshot.services.iter_mut().flat_map(|it| &mut it.spec);
+        let specs = snapshot
+            .services
+            .iter_mut()
+            .flat_map(|service| &mut service.spec);
         for task in specs.flat_map(|spec| &mut spec.task) {
             task.networks
                 .iter_mut()
-                .for_each(|it| it.target = "none".into());
+                .for_each(|network| network.target = "none".into());
         }
     });
 }
@@ -154,62 +162,64 @@ fn a_service_without_networking_blocks_the_way_back() {
 #[test]
 fn losses_are_listed() {
     reports(Severity::Replaced, "native-task", |snapshot| {
-        for spec in snapshot.tasks.iter_mut().flat_map(|it| &mut it.spec) {
+        for spec in snapshot.tasks.iter_mut().flat_map(|task| &mut task.spec) {
             spec.container.as_mut().unwrap().image = "host".into();
         }
     });
-    reports(Severity::Notice, "versions-lost", |it| {
-        it.secrets[0].history.get_or_insert_default().present = 2;
+    reports(Severity::Notice, "versions-lost", |state| {
+        state.secrets[0].history.get_or_insert_default().present = 2;
     });
-    reports(Severity::Notice, "source-lost", |it| {
-        it.secret_sources.push(SecretSource {
+    reports(Severity::Notice, "source-lost", |state| {
+        state.secret_sources.push(SecretSource {
             name: "corp".into(),
             ..SecretSource::default()
         });
     });
-    reports(Severity::Notice, "policy-lost", |it| {
-        it.secrets[0].policy.get_or_insert_default();
+    reports(Severity::Notice, "policy-lost", |state| {
+        state.secrets[0].policy.get_or_insert_default();
     });
-    reports(Severity::Notice, "safe-rollouts", |it| {
-        it.cluster.as_mut().unwrap().safe_rollouts = true;
+    reports(Severity::Notice, "safe-rollouts", |state| {
+        state.cluster.as_mut().unwrap().safe_rollouts = true;
     });
-    reports(Severity::Notice, "native-limit", |it| {
-        it.cluster.as_mut().unwrap().native_limit = 1;
+    reports(Severity::Notice, "native-limit", |state| {
+        state.cluster.as_mut().unwrap().native_limit = 1;
     });
-    reports(Severity::Notice, "recovery-warning", |it| {
-        it.cluster
+    reports(Severity::Notice, "recovery-warning", |state| {
+        state
+            .cluster
             .as_mut()
             .unwrap()
             .recovery
             .get_or_insert_default();
     });
-    reports(Severity::Notice, "clone-warning", |it| {
-        it.nodes[0].possible_clone.get_or_insert_default();
+    reports(Severity::Notice, "clone-warning", |state| {
+        state.nodes[0].possible_clone.get_or_insert_default();
     });
-    reports(Severity::Notice, "limited-tokens", |it| {
-        it.join_tokens.push(LimitedToken {
+    reports(Severity::Notice, "limited-tokens", |state| {
+        state.join_tokens.push(LimitedToken {
             id: "token".into(),
             ..LimitedToken::default()
         });
     });
-    reports(Severity::Notice, "revocation-lost", |it| {
-        it.certificates[0].revocation.get_or_insert_default();
+    reports(Severity::Notice, "revocation-lost", |state| {
+        state.certificates[0].revocation.get_or_insert_default();
     });
-    reports(Severity::Notice, "peer-unlock", |it| {
-        it.cluster
+    reports(Severity::Notice, "peer-unlock", |state| {
+        state
+            .cluster
             .as_mut()
             .unwrap()
             .peer_unlock
             .get_or_insert_default();
     });
-    reports(Severity::Notice, "network-mtu", |it| {
-        it.cluster.as_mut().unwrap().network_mtu = 1400;
+    reports(Severity::Notice, "network-mtu", |state| {
+        state.cluster.as_mut().unwrap().network_mtu = 1400;
     });
 }
 
 #[test]
 fn a_secret_with_one_version_loses_nothing() {
-    let state = taken_over(|it| it.secrets[0].history.get_or_insert_default().present = 1);
+    let state = taken_over(|state| state.secrets[0].history.get_or_insert_default().present = 1);
     assert_eq!(check_export(&state, Swarm::new().now), []);
 }
 
@@ -218,7 +228,7 @@ fn docker_gets_none_of_waxseals_own_fields() {
     let mut swarm = Swarm::new();
     let mut before = swarm.all::<Node>(Kind::Node).remove(0);
     assert_eq!(check_export(&taken_over(|_| ()), swarm.now), []);
-    let state = taken_over(|it| it.secrets[0].history = Some(Box::default()));
+    let state = taken_over(|state| state.secrets[0].history = Some(Box::default()));
     swarm.store = export(&state).unwrap().store;
     let after = swarm.all::<Node>(Kind::Node).remove(0);
     before.attachments.clone_from(&after.attachments);
@@ -236,8 +246,8 @@ fn a_generated_value_is_named_and_detached_from_its_stack() {
         versions::{STACK_LABEL, stack_of},
     };
     let mut swarm = Swarm::new();
-    let state = taken_over(|it| {
-        let secret = &mut it.secrets[0];
+    let state = taken_over(|state| {
+        let secret = &mut state.secrets[0];
         secret.origin.get_or_insert_default().from =
             Some(secret_origin::From::Generated(GeneratedValue::default()));
         secret
@@ -285,7 +295,9 @@ fn only_changes_by_operators_are_listed() {
         });
         swarm.apply(&mut state, Op::CreateConfig(CreateConfig { config }));
     }
-    let job = state.services().find(|it| service_name(it) == "job");
+    let job = state
+        .services()
+        .find(|service| service_name(service) == "job");
     let service_id = job.unwrap().id.clone();
     swarm.apply(&mut state, Op::RemoveService(RemoveService { service_id }));
     let rollback = UpdateService {

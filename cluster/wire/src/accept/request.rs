@@ -203,7 +203,9 @@ impl ConnectionService {
             return Ok(None);
         }
         let door = &self.context;
-        let relayer = self.manager().map_err(|it| Reason::TryAgain.attach(it))?;
+        let relayer = self
+            .manager()
+            .map_err(|status| Reason::TryAgain.attach(status))?;
         let relayed = Relayed::open(&door.relay, relayer, path, envelope)?;
         let relayed_by = Some(relayer.node_id.clone());
         *request.uri_mut() = relayed

@@ -32,10 +32,12 @@ pub fn read_file(process: &RunningProcess, path: &Path) -> Result<Zeroizing<Vec<
         // A task that sees the host's mounts also sees each container's whole tmpfs. Only the
         // container itself has a mount of a single file.
         let mounts = task.mounts()?;
-        let mut parts = mounts.all().filter(|it| it.root != Path::new("/"));
-        let is_own = parts.find(|it| it.device == device).is_some_and(|it| {
-            is_task_file_mount(it) || EngineTmpfs::find(&task, &[device].into()).is_ok()
-        });
+        let mut parts = mounts.all().filter(|mount| mount.root != Path::new("/"));
+        let is_own = parts
+            .find(|mount| mount.device == device)
+            .is_some_and(|mount| {
+                is_task_file_mount(mount) || EngineTmpfs::find(&task, &[device].into()).is_ok()
+            });
         let file = VerifiedFile::verify(descriptor, device, Vec::new())
             .map_err(step("inspect a file"))?
             .filter(|_| is_own)
@@ -56,7 +58,7 @@ pub(super) fn read(file: &VerifiedFile) -> io::Result<Zeroizing<Vec<u8>>> {
     }
     let mut content = Zeroizing::new(vec![0; size as usize]);
     let mapping = Mapping::new(file.as_fd(), content.len(), false);
-    let copied = mapping.and_then(|it| it.copy_to(&mut content));
+    let copied = mapping.and_then(|mapping| mapping.copy_to(&mut content));
     // This may be the only copy of the value, so a read that counts is better than a failure.
     if copied.is_err() || file.metadata()?.len() != size {
         file.read_exact(&mut content)?;

@@ -93,12 +93,12 @@ impl ReadTracker {
         let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let directory = openat(CWD, path, flags | OFlags::DIRECTORY, Mode::empty())?;
         let device = fstat(&directory)?.st_dev;
-        let entries = fs::read_dir(path)?.flatten().map(|it| it.file_name());
+        let entries = fs::read_dir(path)?.flatten().map(|entry| entry.file_name());
         let entries: Vec<_> = entries.collect();
         let open = |name: &String| {
             // A file's name can have the task's ID as an extension.
             let mut entries = entries.iter().map(Path::new);
-            let entry = entries.find(|it| it.with_extension("") == Path::new(name))?;
+            let entry = entries.find(|path| path.with_extension("") == Path::new(name))?;
             let descriptor = openat(&directory, entry, flags, Mode::empty()).ok()?;
             VerifiedFile::verify(descriptor, device, Vec::new()).ok()?
         };
@@ -130,7 +130,7 @@ impl ReadTracker {
     /// Discards the evidence about a file's old content, including events that are still queued.
     pub(super) fn restart(&self, file: &VerifiedFile, name: &str, access: Access) {
         let old = lock(&self.files).remove(&file.status.st_ino);
-        self.remove(old.and_then(|it| it.1));
+        self.remove(old.and_then(|pair| pair.1));
         self.watch(file, name, access);
     }
 
@@ -139,9 +139,9 @@ impl ReadTracker {
         let Some(id) = self.watch(file, name, Access::Possible) else {
             return file.has(data);
         };
-        self.update(id, |it| it.own = ReadFlags::OPEN | ReadFlags::ACCESS);
+        self.update(id, |watch| watch.own = ReadFlags::OPEN | ReadFlags::ACCESS);
         let is_same = file.has(data);
-        self.update(id, |it| it.own = ReadFlags::empty());
+        self.update(id, |watch| watch.own = ReadFlags::empty());
         is_same
     }
 

@@ -145,7 +145,7 @@ pub fn start_time(pid: u32) -> Option<u64> {
 pub fn is_started_after(pid: u32, time: Duration) -> bool {
     /// Linux reports start times in hundredths of a second, rounded down.
     const TICK_MILLIS: u64 = 10;
-    start_time(pid).is_some_and(|it| Duration::from_millis(it.saturating_mul(TICK_MILLIS)) > time)
+    start_time(pid).is_some_and(|at| Duration::from_millis(at.saturating_mul(TICK_MILLIS)) > time)
 }
 
 /// Returns true if the process with this PID and start time exists and is not a zombie.

@@ -41,7 +41,7 @@ impl Task {
     }
 
     fn copy(&self, path: &str) -> Result<Vec<u8>, ChangeError> {
-        waxseal_mount::read_file(&self.process, &self.dir.join(path)).map(|it| it.to_vec())
+        waxseal_mount::read_file(&self.process, &self.dir.join(path)).map(|data| data.to_vec())
     }
 
     fn refuses_to_copy(&self, path: &str) {

@@ -39,7 +39,7 @@ impl FromStr for CommandLine {
     type Err = CommandLineError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        if let Some(character) = text.trim().chars().find(|it| SHELL_CHARACTERS.contains(it)) {
+        if let Some(character) = text.trim().chars().find(|c| SHELL_CHARACTERS.contains(c)) {
             return Err(CommandLineError::Shell(character));
         }
         let mut words = text.split_whitespace().map(str::to_owned);

@@ -175,7 +175,7 @@ impl Fields {
         if engine == SecretsEngine::Database {
             let rotated = raw
                 .get("last_vault_rotation")
-                .and_then(|it| serde_json::from_str::<String>(it.get()).ok());
+                .and_then(|value| serde_json::from_str::<String>(value.get()).ok());
             revision.written_at = rotated.as_deref().map_or(0, micros);
             let ttl = raw.get("ttl").and_then(|ttl| ttl.get().parse::<i64>().ok());
             let ttl = ttl.map(|secs| Duration::from_secs(secs.try_into().unwrap_or(0)));

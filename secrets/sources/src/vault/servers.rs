@@ -127,7 +127,7 @@ impl Servers {
 
     /// Returns the indexes of all addresses except this one.
     pub(super) fn others(&self, server: usize) -> impl Iterator<Item = usize> {
-        (0..self.addresses.len()).filter(move |it| *it != server)
+        (0..self.addresses.len()).filter(move |index| *index != server)
     }
 
     /// Sends a request, and repeats it for about three seconds while the servers are catching up.
@@ -215,9 +215,10 @@ impl Servers {
                 let secs = response
                     .headers()
                     .get(RETRY_AFTER)
-                    .and_then(|it| it.to_str().ok()?.parse::<u64>().ok());
-                *self.paused_until.lock() = secs
-                    .map(|it| Instant::now() + Duration::from_secs(it.min(MAX_RETRY_AFTER_SECS)));
+                    .and_then(|value| value.to_str().ok()?.parse::<u64>().ok());
+                *self.paused_until.lock() = secs.map(|secs| {
+                    Instant::now() + Duration::from_secs(secs.min(MAX_RETRY_AFTER_SECS))
+                });
                 Err(Miss::Final(FetchError::unavailable(RATE_LIMITED)))
             }
             400 if response::mentions(&body, "non-versioned to versioned") => {

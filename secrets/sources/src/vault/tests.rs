@@ -97,14 +97,35 @@ fn invalid_settings_are_rejected() {
     };
     let pem = |label| format!("-----BEGIN {label}-----\nAAAA\n-----END {label}-----\n");
     let two_lines = format!("{MARKER}\n");
-    rejects(changed(&|it| it.mount.clear()), "is empty");
-    rejects(changed(&|it| it.mount = "a/../sys".into()), "segment");
-    rejects(changed(&|it| it.auth_mount = "..".into()), "segment");
-    rejects(changed(&|it| it.namespace = "a\r\nb".into()), "special");
-    rejects(changed(&|it| it.ca_pem = "text".into()), "doesn't contain");
-    rejects(changed(&|it| it.ca_pem = pem("CERTIFICATE")), "damaged");
-    rejects(changed(&|it| it.ca_pem = pem("PRIVATE KEY")), "private key");
-    rejects(changed(&|it| it.login = app_role(&two_lines)), "secret ID");
+    rejects(changed(&|settings| settings.mount.clear()), "is empty");
+    rejects(
+        changed(&|settings| settings.mount = "a/../sys".into()),
+        "segment",
+    );
+    rejects(
+        changed(&|settings| settings.auth_mount = "..".into()),
+        "segment",
+    );
+    rejects(
+        changed(&|settings| settings.namespace = "a\r\nb".into()),
+        "special",
+    );
+    rejects(
+        changed(&|settings| settings.ca_pem = "text".into()),
+        "doesn't contain",
+    );
+    rejects(
+        changed(&|settings| settings.ca_pem = pem("CERTIFICATE")),
+        "damaged",
+    );
+    rejects(
+        changed(&|settings| settings.ca_pem = pem("PRIVATE KEY")),
+        "private key",
+    );
+    rejects(
+        changed(&|settings| settings.login = app_role(&two_lines)),
+        "secret ID",
+    );
 }
 
 #[tokio::test]
@@ -196,7 +217,7 @@ async fn only_static_roles_are_read_from_a_database_mount() {
 
 #[tokio::test]
 async fn a_server_that_ignores_the_namespace_is_never_read() {
-    let (mock, vault) = start(|it| it.namespace = "team/".into()).await;
+    let (mock, vault) = start(|settings| settings.namespace = "team/".into()).await;
     fails(read(&vault).await, "ignores namespaces");
     assert!(!mock.seen().iter().any(|seen| seen.is_read()));
     for status in [403, 404] {
@@ -208,7 +229,7 @@ async fn a_server_that_ignores_the_namespace_is_never_read() {
 
 #[tokio::test]
 async fn each_subject_logs_in_once_until_its_token_expires() {
-    let (mock, vault) = start(|it| it.auth_mount = "auth/swarm/".into()).await;
+    let (mock, vault) = start(|settings| settings.auth_mount = "auth/swarm/".into()).await;
     let vault = Arc::new(vault);
     fails(vault.read("db", "shop", &|| None).await, "failed to sign");
     mock.script(|_| Some(rejection(400, "invalid audience (aud) claim")));
@@ -249,7 +270,7 @@ async fn a_denial_causes_one_login_but_denied_paths_do_not_each_cause_one() {
 
 #[tokio::test]
 async fn rejected_approle_logins_stay_below_the_lockout_threshold() {
-    let (mock, vault) = start(|it| it.login = app_role(MARKER)).await;
+    let (mock, vault) = start(|settings| settings.login = app_role(MARKER)).await;
     mock.script(|_| Some(rejection(503, "Vault is sealed")));
     fails(read(&vault).await, "sealed");
     mock.script(|_| Some(rejection(400, "invalid role or secret ID")));

@@ -24,8 +24,11 @@ pub(crate) fn launcher(scene: &Scene, rounds: usize) -> Result<()> {
     fs::write(&program, PROGRAM)?;
     fs::set_permissions(&program, fs::Permissions::from_mode(0o555))?;
     fs::write(&secret, [b'x'; 1024])?;
-    let names: Vec<String> = (0..VARIABLES).map(|it| format!("SECRET_{it}")).collect();
-    let entry = |path: &str, is_init| instructions(names.iter().map(|it| (&**it, path)), is_init);
+    let names: Vec<String> = (0..VARIABLES)
+        .map(|index| format!("SECRET_{index}"))
+        .collect();
+    let entry =
+        |path: &str, is_init| instructions(names.iter().map(|name| (&**name, path)), is_init);
     println!(
         "the launcher has {} bytes; target: it adds under 5 ms\n",
         PROGRAM.len()
@@ -54,8 +57,8 @@ pub(crate) fn launcher(scene: &Scene, rounds: usize) -> Result<()> {
         ensure!(command.status()?.success(), "{side} failed");
         Ok(begin.elapsed())
     })?;
-    processes.costs("a process, from start to exit", "ms", None, |it| {
-        millis(*it)
+    processes.costs("a process, from start to exit", "ms", None, |span| {
+        millis(*span)
     });
 
     let engine = scene.dockerd("engine")?;
@@ -85,8 +88,8 @@ pub(crate) fn launcher(scene: &Scene, rounds: usize) -> Result<()> {
         ensure!(call("wait")?.json()?["StatusCode"] == 0, "{side} failed");
         Ok(begin.elapsed())
     })?;
-    containers.costs("a container, from start to exit", "ms", None, |it| {
-        millis(*it)
+    containers.costs("a container, from start to exit", "ms", None, |span| {
+        millis(*span)
     });
     Ok(())
 }

@@ -42,7 +42,8 @@ const PAGES: [&str; 11] = [
 ];
 
 pub(crate) fn console(scene: &Scene, rounds: usize) -> Result<()> {
-    let members = std::env::var("WAXSEAL_CONSOLE_NODES").map_or(Ok(MEMBERS), |it| it.parse())?;
+    let members =
+        std::env::var("WAXSEAL_CONSOLE_NODES").map_or(Ok(MEMBERS), |text| text.parse())?;
     raise_descriptors(members)?;
     let server = Server::start(scene, Side::Ours, "console", false)?;
     secrets::fill(&server, members * SECRETS_PER_MEMBER)?;

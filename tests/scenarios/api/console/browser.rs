@@ -169,7 +169,7 @@ impl Browser {
         )?;
         let id = button
             .as_object()
-            .and_then(|it| it.values().next()?.as_str());
+            .and_then(|object| object.values().next()?.as_str());
         self.post(
             &format!("element/{}/click", id.context("no button")?),
             &json!({}),

@@ -248,7 +248,7 @@ fn deploy(console: &Console, manager: &Waxseal, browser: &Browser) -> Result<Vec
     hidden.extend(
         tokens
             .iter()
-            .filter_map(|it| Some(it.rsplit('-').next()?.to_owned())),
+            .filter_map(|token| Some(token.rsplit('-').next()?.to_owned())),
     );
     Ok(hidden)
 }
@@ -301,7 +301,7 @@ fn pages(console: &Console, manager: &Waxseal, browser: &Browser, hidden: &[Stri
             .run("return document.documentElement.outerHTML")?
             .to_string();
         ensure!(
-            !hidden.iter().any(|it| source.contains(it)),
+            !hidden.iter().any(|secret| source.contains(secret)),
             "{path} reveals a value: {source}"
         );
         let injected = browser.run("return document.querySelector('#injected, [onerror]')")?;

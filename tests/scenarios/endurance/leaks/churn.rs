@@ -234,7 +234,7 @@ fn tasks_are(
     matches: impl Fn(&Value) -> bool,
 ) -> Result<()> {
     let filters = json!({"name": [group], "desired-state": ["running"]}).to_string();
-    let encoded: Vec<String> = filters.bytes().map(|it| format!("%{it:02X}")).collect();
+    let encoded: Vec<String> = filters.bytes().map(|byte| format!("%{byte:02X}")).collect();
     let path = format!("/tasks?filters={}", encoded.concat());
     eventually(format!("{group} has {count} tasks"), SOON, || {
         sleep(POLL_INTERVAL);

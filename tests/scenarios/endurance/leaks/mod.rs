@@ -142,7 +142,9 @@ fn report(nodes: &[&Waxseal], series: &[Vec<Usage>]) -> Vec<String> {
             let values: Vec<u64> = samples.iter().map(metric.value).collect();
             let floors = Floors::from_samples(&values);
             let shown = floors.map_or(values, |floors| floors.0.to_vec());
-            let cells = shown.iter().map(|it| format!("{:>9}", it / metric.unit));
+            let cells = shown
+                .iter()
+                .map(|amount| format!("{:>9}", amount / metric.unit));
             let (node, cells) = (name(node), cells.collect::<Vec<_>>().concat());
             println!("{node:<9}{:<20}{cells}", metric.name);
             let verdict = floors.zip(metric.tolerance);
@@ -165,18 +167,22 @@ fn metrics(visits: u64) -> [Metric; 10] {
     let count = |name, value, tolerance| metric(name, value, 1, Some(tolerance));
     let records = visits * BYTES_PER_VISIT;
     [
-        bytes("memory (KiB)", |it| it.memory, Some(1024 * KIB + records)),
-        count("threads", |it| it.threads, 4),
+        bytes(
+            "memory (KiB)",
+            |usage| usage.memory,
+            Some(1024 * KIB + records),
+        ),
+        count("threads", |usage| usage.threads, 4),
         // The leader has more connections, and any manager can become the leader.
-        count("descriptors", |it| it.descriptors, 8),
-        count("mounts", |it| it.held.mounts.len() as u64, 0),
-        count("task directories", |it| it.held.tasks.len() as u64, 0),
+        count("descriptors", |usage| usage.descriptors, 8),
+        count("mounts", |usage| usage.held.mounts.len() as u64, 0),
+        count("task directories", |usage| usage.held.tasks.len() as u64, 0),
         // A task's previous identity files stay for a while after each renewal.
-        count("files", |it| it.files, 16),
-        bytes("disk (KiB)", |it| it.disk, Some(16 * KIB)),
-        bytes("state (KiB)", |it| it.state, Some(16 * KIB + records)),
-        bytes("Raft log (KiB)", |it| it.raft, None),
-        bytes("audit log (KiB)", |it| it.audit, None),
+        count("files", |usage| usage.files, 16),
+        bytes("disk (KiB)", |usage| usage.disk, Some(16 * KIB)),
+        bytes("state (KiB)", |usage| usage.state, Some(16 * KIB + records)),
+        bytes("Raft log (KiB)", |usage| usage.raft, None),
+        bytes("audit log (KiB)", |usage| usage.audit, None),
     ]
 }
 

@@ -12,7 +12,7 @@ impl Floors {
     /// Returns `None` if there are fewer than [`MIN_SAMPLES`].
     pub(super) fn from_samples(samples: &[u64]) -> Option<Floors> {
         let floor = |quarter: usize| {
-            let [begin, end] = [quarter, quarter + 1].map(|it| it * samples.len() / 4);
+            let [begin, end] = [quarter, quarter + 1].map(|index| index * samples.len() / 4);
             samples[begin..end].iter().copied().min().unwrap_or(0)
         };
         (samples.len() >= MIN_SAMPLES).then(|| Floors([0, 1, 2, 3].map(floor)))

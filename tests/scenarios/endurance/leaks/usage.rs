@@ -75,7 +75,7 @@ impl Usage {
                 usage.audit += bytes;
             } else if path.starts_with(&raft) {
                 usage.raft += bytes;
-                if path.extension().is_some_and(|it| it == "snap") {
+                if path.extension().is_some_and(|name| name == "snap") {
                     snapshots.insert((path, bytes));
                 }
             } else {

@@ -157,7 +157,9 @@ impl Operator<'_> {
         self.retry("the previous rotation finishes", node_root_is_stable)?;
         let newest = |engine: &Engine| {
             let status = engine.get(CA)?;
-            let target = status.get("target_digest").filter(|it| !it.is_null());
+            let target = status
+                .get("target_digest")
+                .filter(|target| !target.is_null());
             Ok(target.unwrap_or(&status["root_digest"]).clone())
         };
         self.replace("the root for nodes", newest, |engine| {

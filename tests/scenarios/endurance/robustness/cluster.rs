@@ -236,9 +236,10 @@ impl Cluster {
             for (index, node) in self.nodes.iter().enumerate() {
                 let is_manager = managers.contains(&index);
                 let reachability = if is_manager { "reachable" } else { "" };
-                let standing = all.iter().find(|it| it.id == self.ids[index]);
-                let is_listed = standing
-                    .is_some_and(|it| it.state == "ready" && it.reachability == reachability);
+                let standing = all.iter().find(|status| status.id == self.ids[index]);
+                let is_listed = standing.is_some_and(|status| {
+                    status.state == "ready" && status.reachability == reachability
+                });
                 ensure!(is_listed, "node {index} is {standing:?}");
                 let status = node.engine.get("/waxseal/v1/status")?;
                 let role = if is_manager { "manager" } else { "worker" };
@@ -250,7 +251,7 @@ impl Cluster {
             self.save_unlock_key()?;
             let leader = all
                 .iter()
-                .find(|it| it.leader)
+                .find(|status| status.leader)
                 .context("there is no leader")?;
             self.ids
                 .iter()

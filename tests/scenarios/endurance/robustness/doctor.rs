@@ -8,7 +8,9 @@ use waxseal_tests::history::{AuditLog, Event, Fate, Kind, Read, Record, Task, Wr
 /// Requires the expected violation after each forgery. `tampered` must fail verification.
 pub(super) fn rejects_every_forgery(events: &[Event], tampered: &AuditLog) -> Result<()> {
     // Only the reads before the exports are compared with the order of the audit log.
-    let last = events.iter().rposition(|it| matches!(it, Event::Audit(_)));
+    let last = events
+        .iter()
+        .rposition(|event| matches!(event, Event::Audit(_)));
     let mut doctor = Doctor(events[..=last.context("there is no audit log")?].to_vec());
     doctor.forge_reads()?;
     doctor.forge_torn_listing()?;
@@ -35,7 +37,7 @@ impl Doctor {
         ensure!(
             found
                 .iter()
-                .any(|it| format!("{it:?}").starts_with(expected)),
+                .any(|violation| format!("{violation:?}").starts_with(expected)),
             "the checker found {found:?} instead of {expected} after a change to event {index}"
         );
         self.0[index] = original;
@@ -91,7 +93,12 @@ impl Doctor {
         });
         let removals: BTreeSet<String> = removals.collect();
         self.rejects_read("Lost ", |read| match read {
-            Read::List(_, names) => names.extract_if(.., |it| !removals.contains(it)).count() > 0,
+            Read::List(_, names) => {
+                names
+                    .extract_if(.., |name| !removals.contains(name))
+                    .count()
+                    > 0
+            }
             _ => false,
         })?;
         self.rejects_read("Reverted", |read| match read {
@@ -101,11 +108,11 @@ impl Doctor {
             }
             _ => false,
         })?;
-        self.rejects_read("Stale", |it| {
-            matches!(it, Read::Register { .. }) && rewind(it)
+        self.rejects_read("Stale", |read| {
+            matches!(read, Read::Register { .. }) && rewind(read)
         })?;
-        self.rejects_read("Stale", |it| {
-            matches!(it, Read::Versions { .. }) && rewind(it)
+        self.rejects_read("Stale", |read| {
+            matches!(read, Read::Versions { .. }) && rewind(read)
         })
     }
 
@@ -161,10 +168,12 @@ impl Doctor {
                 _ => false,
             })
         };
-        refuse("Phantom", |it| matches!(it, Write::Create(..)))?;
-        refuse("Unwritten", |it| matches!(it, Write::Replace { .. }))?;
-        refuse("Unwritten", |it| matches!(it, Write::Update { .. }))?;
-        refuse("ExtraRecord", |it| matches!(it, Write::Rollback { .. }))?;
+        refuse("Phantom", |write| matches!(write, Write::Create(..)))?;
+        refuse("Unwritten", |write| matches!(write, Write::Replace { .. }))?;
+        refuse("Unwritten", |write| matches!(write, Write::Update { .. }))?;
+        refuse("ExtraRecord", |write| {
+            matches!(write, Write::Rollback { .. })
+        })?;
         // An acknowledged write left no trace.
         self.rejects("LostUpdate", |event| match event {
             Event::Write(Write::Replace { value, .. }, Fate::Done, _) => {
@@ -191,18 +200,22 @@ impl Doctor {
     fn forge_audit_logs(&mut self, tampered: &AuditLog) -> Result<()> {
         for kind in Kind::ALL {
             let name = self.removed(kind)?;
-            self.rejects_records("Unrecorded", |all| all.retain(|it| it.subject != name))?;
+            self.rejects_records("Unrecorded", |all| {
+                all.retain(|record| record.subject != name)
+            })?;
             self.rejects_records("ExtraRecord", |all| {
-                all.extend(all.iter().find(|it| it.subject == name).cloned());
+                all.extend(all.iter().find(|record| record.subject == name).cloned());
             })?;
         }
         for action in ["secret.update", "secret.rollback", "identity.renew"] {
-            self.rejects_records("Unrecorded", |all| all.retain(|it| it.action != action))?;
+            self.rejects_records("Unrecorded", |all| {
+                all.retain(|record| record.action != action)
+            })?;
         }
         self.rejects_records("Premature", |all| all.reverse())?;
         // Users are removed before they are created.
         self.rejects_records("Misordered", |all| {
-            all.sort_by_key(|it| it.action != "user.remove");
+            all.sort_by_key(|record| record.action != "user.remove");
         })?;
         for expected in ["BrokenChain", "Diverged"] {
             self.rejects(expected, |event| {
@@ -231,7 +244,9 @@ impl Doctor {
             };
             span.begin = Duration::ZERO;
             let is_register = |read: &Read| matches!(read, Read::Register { .. });
-            reads.iter_mut().all(|it| is_register(it) || rewind(it))
+            reads
+                .iter_mut()
+                .all(|read| is_register(read) || rewind(read))
         })?;
         // A backup at the end of the run has the state from the start of the run.
         for expected in ["Lost ", "Stale"] {

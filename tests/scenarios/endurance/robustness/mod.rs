@@ -157,7 +157,7 @@ fn check_coverage(events: &[Event]) -> Result<()> {
     for operation in OPERATIONS {
         let has_succeeded = outcomes
             .get(operation)
-            .is_some_and(|it| it.contains_key(&Fate::Done));
+            .is_some_and(|outcomes| outcomes.contains_key(&Fate::Done));
         ensure!(has_succeeded, "{operation} never succeeded");
     }
     Ok(())

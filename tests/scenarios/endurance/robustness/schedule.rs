@@ -145,7 +145,10 @@ impl Round {
         eventually("every manager acknowledges writes again", SOON, || {
             let active = load.managers_that_wrote_since(repaired);
             ensure!(
-                cluster.managers().iter().all(|it| active.contains(it)),
+                cluster
+                    .managers()
+                    .iter()
+                    .all(|index| active.contains(index)),
                 "only {active:?} do"
             );
             Ok(())

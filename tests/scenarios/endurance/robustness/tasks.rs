@@ -67,7 +67,7 @@ impl Services {
             Ok(())
         });
         last.into_iter()
-            .for_each(|it| load.record(Event::Tasks(it)));
+            .for_each(|tasks| load.record(Event::Tasks(tasks)));
         waited
     }
 
@@ -102,7 +102,9 @@ impl Services {
             let id = engine.get(&format!("/services/{service}"))?["ID"].take();
             let all = engine.get("/tasks")?;
             let all = all.as_array().context("no list")?.iter();
-            for task in all.filter(|it| it["ServiceID"] == id && it["DesiredState"] == "running") {
+            for task in
+                all.filter(|task| task["ServiceID"] == id && task["DesiredState"] == "running")
+            {
                 let pid = task["Status"]["ContainerStatus"]["PID"].as_u64();
                 let pid = pid.filter(|pid| pids.remove(pid));
                 tasks.push(describe(service, task, pid, load));

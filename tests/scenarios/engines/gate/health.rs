@@ -18,7 +18,7 @@ fn doctor(node: &Waxseal) -> Result<(i32, Vec<Value>)> {
     let output = node.cli.run(&["doctor", "--format", "json"])?;
     let diagnosis: Value = serde_json::from_str(&output.out())?;
     let findings = diagnosis["findings"].as_array().into_iter().flatten();
-    let critical = findings.filter(|it| it["severity"] == "critical");
+    let critical = findings.filter(|finding| finding["severity"] == "critical");
     Ok((output.code, critical.cloned().collect()))
 }
 
@@ -52,7 +52,9 @@ fn a_node_with_a_dead_engine_looks_broken_until_the_engine_is_back() -> Result<(
         is_healthy(&swarm.managers.nodes[0])?;
         swarm.engines[1].kill()?;
         state_is("disconnected")?;
-        let is_named = |it: &Value| it["code"] == "engine_unavailable" && it["subject"]["id"] == id;
+        let is_named = |finding: &Value| {
+            finding["code"] == "engine_unavailable" && finding["subject"]["id"] == id
+        };
         for node in &swarm.managers.nodes {
             let (code, critical) = doctor(node)?;
             ensure!(code == 1 && critical.iter().any(is_named), "{critical:?}");
@@ -91,9 +93,9 @@ fn a_container_that_does_not_match_its_task_is_reported_until_it_is_fixed() -> R
             }
             let fix = found["fix"]
                 .as_str()
-                .and_then(|it| it.split_once("run docker "));
+                .and_then(|fix| fix.split_once("run docker "));
             let (command, _) = fix
-                .and_then(|it| it.1.split_once(" on "))
+                .and_then(|pair| pair.1.split_once(" on "))
                 .context("no command")?;
             on_worker(command)?;
             manager.clears(code)
@@ -130,7 +132,11 @@ fn a_locked_manager_stops_a_task_before_its_replacement_starts() -> Result<()> {
         let mut swarm = EngineSwarm::gated_with(scene, layout, |_, _| {})?;
         let docker = swarm.docker().clone();
         let key = swarm.managers.nodes[0].unlock_key()?;
-        let ids = swarm.managers.nodes.iter().map(|it| node_id(&it.engine));
+        let ids = swarm
+            .managers
+            .nodes
+            .iter()
+            .map(|waxseal| node_id(&waxseal.engine));
         let ids = ids.collect::<Result<Vec<_>>>()?;
         let set_others = |availability: &str| {
             let update = |id| {
@@ -228,7 +234,7 @@ fn a_restarted_engine_gets_the_gossip_port_back_from_its_manager() -> Result<()>
             let table = fs::read_to_string(format!("/proc/{pid}/net/{protocol}"))?;
             Ok(table
                 .lines()
-                .any(|it| it.contains(":1F0A 00000000:0000") && !it.contains("7F:1F0A")))
+                .any(|line| line.contains(":1F0A 00000000:0000") && !line.contains("7F:1F0A")))
         };
         swarm.engines[0].kill()?;
         eventually("the manager has the port", MOVED, || {

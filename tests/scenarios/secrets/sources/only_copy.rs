@@ -186,7 +186,7 @@ fn a_restore_names_stock_workers_and_explains_how_to_save_their_secrets() -> Res
         }
         let copy = steps
             .split("\n\n")
-            .find(|it| it.contains("umask"))
+            .find(|line| line.contains("umask"))
             .context("no command")?;
         let script = format!(
             "cd {} && {copy} >/dev/null && cat saved/db.1.*/run/pw",

@@ -206,7 +206,7 @@ fn a_failed_launch_does_not_stop_the_old_task(swarm: &EngineSwarm) -> Result<()>
         prints(docker, "service ps --no-trunc web", reason)?;
         let wanted = "service ps --no-trunc -f desired-state=shutdown --format {{.Error}}. web";
         ensure!(
-            docker.ok_line(wanted)?.lines().all(|it| it != "."),
+            docker.ok_line(wanted)?.lines().all(|line| line != "."),
             "a task was stopped"
         );
         ensure!(docker.ok_line("ps --quiet")?.contains(&container));

@@ -69,7 +69,7 @@ pub(crate) fn play(scene: &Scene) -> Result<()> {
         .chars()
         .rev()
         .collect::<String>();
-    let [first, second, wrong] = ["first", "second", "wrong"].map(|it| format!("{marker}{it}"));
+    let [first, second, wrong] = ["first", "second", "wrong"].map(|name| format!("{marker}{name}"));
 
     let import = ["secret", "import", "--prefix", "shop_", "-"];
     node.cli
@@ -86,7 +86,7 @@ pub(crate) fn play(scene: &Scene) -> Result<()> {
     eventually("both clients are replaced", SOON, || {
         let tasks = node.cli.ok_line("secret ps --format json shop_PASSWORD")?;
         let tasks: Vec<serde_json::Value> = serde_json::from_str(&tasks)?;
-        let mut versions: Vec<_> = tasks.iter().map(|it| it["version"].as_u64()).collect();
+        let mut versions: Vec<_> = tasks.iter().map(|task| task["version"].as_u64()).collect();
         versions.sort_unstable();
         // The database is pinned, so its process still has the first version.
         ensure!(versions == [Some(1), Some(2), Some(2)], "{tasks:?}");

@@ -42,7 +42,7 @@ fn a_native_task_is_replaced_only_when_its_variable_changes() -> Result<()> {
         let task = node.engine.get(&format!("/tasks/{newest}"))?;
         let pid = &task["Status"]["ContainerStatus"]["PID"];
         let environment = fs::read_to_string(format!("/proc/{pid}/environ"))?;
-        ensure!(environment.split('\0').any(|it| it == "PW=one"));
+        ensure!(environment.split('\0').any(|entry| entry == "PW=one"));
 
         unusable_values_are_rejected(&node, &["host", "sh", "-c", PRINT])?;
         node.cli

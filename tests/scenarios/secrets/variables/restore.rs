@@ -29,7 +29,7 @@ fn restore(name: &str, restarts: bool) -> Result<()> {
             ..GatedLayout::default()
         };
         let mut swarm = EngineSwarm::gated_with(scene, layout, |_, _| {})?;
-        let [manager, worker] = [0, 1].map(|it| &swarm.managers.nodes[it]);
+        let [manager, worker] = [0, 1].map(|index| &swarm.managers.nodes[index]);
         let (cli, directory) = (&manager.cli, scene.dir().display());
         cli.ok_with_input(&["secret", "create", "pw", "-"], b"one")?;
         // In the image, the secret's path contains a link that would lead to the host's files.
@@ -79,7 +79,7 @@ fn restore(name: &str, restarts: bool) -> Result<()> {
             swarm.engines[0].up()?;
             prints(swarm.docker(), "service logs db", "PW=one;")?;
         }
-        let [manager, worker] = [0, 1].map(|it| &swarm.managers.nodes[it]);
+        let [manager, worker] = [0, 1].map(|index| &swarm.managers.nodes[index]);
         // Once the node has rejoined, the managers no longer know that they lack the value.
         let flag = if restarts { " --unlisted pw" } else { "" };
         manager

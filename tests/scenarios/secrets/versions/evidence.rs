@@ -42,7 +42,7 @@ fn replace_catches_a_typo_within_the_services_update_monitor() -> Result<()> {
         }
         // The failed replica doesn't wait out its restart delay.
         let after = started(docker, "web", 3)?;
-        ensure!(after.iter().filter(|it| before.contains(it)).count() == 2);
+        ensure!(after.iter().filter(|task| before.contains(task)).count() == 2);
         ensure!(running(docker, "fixed")? == kept);
         docker.ok_line("swarm leave --force").map(drop)
     })
@@ -138,7 +138,7 @@ fn an_engine_that_crashes_during_a_trial_doesnt_reject_the_value() -> Result<()>
         eventually("both trials have started", SOON, || {
             let tasks = cli.ok_line("secret ps --format json key")?;
             let tasks: Vec<serde_json::Value> = serde_json::from_str(&tasks)?;
-            ensure!(tasks.iter().all(|it| it["version"] == 2), "{tasks:?}");
+            ensure!(tasks.iter().all(|task| task["version"] == 2), "{tasks:?}");
             Ok(())
         })?;
         swarm.engines[0].kill()?;

@@ -51,7 +51,9 @@ fn shows(cli: &Cli, secret: &str, expected: &[(&str, &str)]) -> Result<()> {
     eventually(format!("the reads of {secret}"), SOON, || {
         let listed = cli.ok(&["secret", "ps", "--format=json", secret])?;
         let tasks: Vec<TaskVersion> = serde_json::from_str(&listed)?;
-        let found = tasks.iter().map(|it| (&*it.service, it.read.label()));
+        let found = tasks
+            .iter()
+            .map(|version| (&*version.service, version.read.label()));
         let found: BTreeMap<_, _> = found.collect();
         let is_shown = |(service, read): &(&str, &str)| found.get(service) == Some(read);
         ensure!(expected.iter().all(is_shown), "{found:?}");
@@ -141,7 +143,7 @@ fn unprivileged_containers_show_which_values_they_have_read() -> Result<()> {
             let table = cli.ok_line("secret ps key")?;
             let mut rows = table.lines();
             ensure!(
-                rows.any(|it| it.starts_with("never.") && it.contains(" yes")),
+                rows.any(|line| line.starts_with("never.") && line.contains(" yes")),
                 "{table}"
             );
             Ok(())

@@ -13,7 +13,7 @@ const SAFE: [&str; 5] = ["secret", "update", "--safe", "key", "-"];
 fn survivors(docker: &Cli, before: &[String]) -> Result<usize> {
     Ok(running(docker, "web")?
         .iter()
-        .filter(|it| before.contains(it))
+        .filter(|task| before.contains(task))
         .count())
 }
 
@@ -134,7 +134,9 @@ fn a_safe_rollout_waits_for_the_health_check_of_the_image() -> Result<()> {
             let tasks: Vec<TaskVersion> =
                 serde_json::from_str(&cli.ok_line("secret ps --format json key")?)?;
             ensure!(
-                tasks.iter().any(|it| it.monitoring_secs > Some(200)),
+                tasks
+                    .iter()
+                    .any(|version| version.monitoring_secs > Some(200)),
                 "{tasks:?}"
             );
             Ok(())

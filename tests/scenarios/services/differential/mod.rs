@@ -37,7 +37,7 @@ fn services_change_as_they_do_on_a_stock_engine() -> Result<()> {
         seeds = vec![seed()?];
     } else if long_run() {
         let first = seed()?;
-        seeds.extend((0..LONG_SEEDS).map(|it| first.wrapping_add(it)));
+        seeds.extend((0..LONG_SEEDS).map(|index| first.wrapping_add(index)));
     }
     scenario("differential", |scene| {
         let switch = Switch::new(scene, 1)?;
@@ -57,8 +57,9 @@ fn services_change_as_they_do_on_a_stock_engine() -> Result<()> {
                     })
                 };
                 let stories: Vec<_> = batch.iter().map(start).collect();
-                (stories.into_iter())
-                    .try_for_each(|it| it.join().map_err(|_| anyhow!("a story panicked"))?)
+                (stories.into_iter()).try_for_each(|handle| {
+                    handle.join().map_err(|_| anyhow!("a story panicked"))?
+                })
             })?;
         }
         Ok(())
@@ -108,7 +109,7 @@ fn compare(stock: &Service, waxseal: &Service, step: &Step) -> Result<Outcome> {
         "stock Swarm has {expected:?}, and Waxseal has {found:?}"
     );
     // In other steps, newer tasks push failures out of the history of a random slot.
-    let had_failed = waxseal.earlier.iter().any(|it| state(it) == "failed");
+    let had_failed = waxseal.earlier.iter().any(|task| state(task) == "failed");
     if found.running.is_empty() && had_failed && stock_failed {
         ensure!(waxseal_failed, "only stock Swarm still lists a failed task");
     }
@@ -149,7 +150,7 @@ impl Service<'_> {
                 (path, self.inspect()?["Spec"].take(), 200)
             }
             Action::Kill => {
-                let task = self.earlier.iter().find(|it| state(it) == "running");
+                let task = self.earlier.iter().find(|task| state(task) == "running");
                 let status = &task.context("no task is running")?["Status"];
                 let id = status["ContainerStatus"]["ContainerID"].as_str();
                 let path = format!("/containers/{}/kill", id.context("no container")?);
@@ -164,8 +165,8 @@ impl Service<'_> {
     fn outcome(&self, step: &Step) -> Result<(Outcome, bool)> {
         let (service, tasks) = (self.inspect()?, self.tasks()?);
         let failed = |tasks: &[Value]| -> BTreeSet<String> {
-            let failed = tasks.iter().filter(|it| state(it) == "failed");
-            failed.map(|it| it["ID"].to_string()).collect()
+            let failed = tasks.iter().filter(|task| state(task) == "failed");
+            failed.map(|task| task["ID"].to_string()).collect()
         };
         let has_new_failure = !failed(&tasks).is_subset(&failed(&self.earlier));
         ensure!(
@@ -173,7 +174,7 @@ impl Service<'_> {
             "no task has failed"
         );
         let (mut running, mut kept) = (Vec::new(), 0);
-        for task in tasks.iter().filter(|it| env(&it["Spec"])[1] != BROKEN) {
+        for task in tasks.iter().filter(|task| env(&task["Spec"])[1] != BROKEN) {
             let (is_running, desired) = (state(task) == "running", &task["DesiredState"]);
             ensure!(
                 is_running == (desired == "running"),
@@ -182,7 +183,7 @@ impl Service<'_> {
             );
             if is_running {
                 running.push(env(&task["Spec"])[0].to_string());
-                kept += usize::from(self.earlier.iter().any(|it| it["ID"] == task["ID"]));
+                kept += usize::from(self.earlier.iter().any(|other| other["ID"] == task["ID"]));
             }
         }
         running.sort();

@@ -74,7 +74,7 @@ fn doctor_runs_the_key_command_of_every_manager() -> Result<()> {
         let vaults = ["first", "second"].map(|name| scene.dir().join(name));
         let options = vaults
             .iter()
-            .map(|it| traced(&[&format!("--unlock-key-command=/bin/cat {}", it.display())]));
+            .map(|path| traced(&[&format!("--unlock-key-command=/bin/cat {}", path.display())]));
         let group = Managers::with(scene, options.collect(), &["--autolock"])?;
         let key = group.nodes[0].unlock_key()?;
         let failing = || -> Result<usize> {

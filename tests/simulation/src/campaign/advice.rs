@@ -132,7 +132,7 @@ impl Cluster {
         for advice in self.members[&name].status.next.clone() {
             let action = ACTIONS.iter().find(|(start, _)| advice.starts_with(start));
             let action = action
-                .map(|it| it.1)
+                .map(|step| step.1)
                 .or(commands(&advice).is_empty().then_some(Action::Nothing));
             let action = action.with_context(|| format!("advice: add an action for {advice:?}"))?;
             let member = self.member(name)?;
@@ -142,8 +142,9 @@ impl Cluster {
                 && member.status.next.contains(&advice)
             {
                 say(format_args!("  {name} advises: {advice}"));
-                let keepers =
-                    self.names(|it| it.vote != Vote::None && it.condition != Condition::Destroyed);
+                let keepers = self.names(|member| {
+                    member.vote != Vote::None && member.condition != Condition::Destroyed
+                });
                 let has_only_copy = keepers == [name] && self.members[&name].vote == Vote::Certain;
                 ensure!(
                     !(has_only_copy && matches!(action, Action::Rejoin)),
@@ -163,7 +164,7 @@ impl Cluster {
             .status
             .next
             .iter()
-            .filter(|it| it.starts_with(OVERDUE))
+            .filter(|step| step.starts_with(OVERDUE))
         {
             let address = advice.rsplit(' ').next().unwrap_or_default();
             report(member.node.cli.ok(&["manager", "peer", address]).map(drop));
@@ -175,16 +176,16 @@ impl Cluster {
                     .status
                     .managers
                     .iter()
-                    .any(|it| addresses.contains(&it.addr))
+                    .any(|manager| addresses.contains(&manager.addr))
         };
         if member
             .status
             .next
             .iter()
-            .any(|it| it.contains("manager peer"))
+            .any(|step| step.contains("manager peer"))
             && !self
                 .healthy()
-                .any(|it| it.is_manager() && it.vote != Vote::None && is_known(it))
+                .any(|member| member.is_manager() && member.vote != Vote::None && is_known(member))
             && let Some(leader) = self.leader()
         {
             say(format_args!("  {name} is given the leader's address"));
@@ -200,7 +201,7 @@ impl Cluster {
     fn act(&mut self, name: HostName, action: Action, advice: &str) -> Result<()> {
         let named = without_report(advice)
             .split([' ', ','])
-            .flat_map(|it| HostName::try_from(it.to_owned()));
+            .flat_map(|step| HostName::try_from(step.to_owned()));
         let named: BTreeSet<_> = named.collect();
         // Advice about another node's report applies to that node's host.
         let reporter = named.first().filter(|_| advice.contains(REPORT));
@@ -208,18 +209,21 @@ impl Cluster {
         let are_gone = !named.is_empty()
             && named
                 .iter()
-                .all(|it| self.members[it].condition == Condition::Destroyed);
+                .all(|host| self.members[host].condition == Condition::Destroyed);
         if advice.contains("node rm --force") {
             self.key_findings.allow_exposure();
         }
-        let (operator, peer) = (self.operator(), self.leader().map(|it| it.node.remote()));
+        let (operator, peer) = (
+            self.operator(),
+            self.leader().map(|member| member.node.remote()),
+        );
         let member = self.members.get_mut(&name).context("the host is missing")?;
         match action {
             Action::Unlock => self.keyring.unlock(member, false)?,
             Action::FreeSpace => host.set_space(Space::Free),
             Action::SetClock => host.set_clock(time::Duration::ZERO),
             Action::SynchronizeClocks => {
-                let leader = member.status.group.clone().and_then(|it| it.leader);
+                let leader = member.status.group.clone().and_then(|status| status.leader);
                 for (name, member) in &self.members {
                     if named.contains(name) || leader.as_deref() == Some(member.id()) {
                         member.node.host.set_clock(time::Duration::ZERO);
@@ -231,13 +235,18 @@ impl Cluster {
                 member.node.restart()?;
             }
             Action::Rejoin => self.rejoin(name, advice)?,
-            Action::RejoinNamedHosts => named.iter().try_for_each(|it| self.rejoin(*it, advice))?,
+            Action::RejoinNamedHosts => named
+                .iter()
+                .try_for_each(|host| self.rejoin(*host, advice))?,
             Action::Replace => {
                 member.membership = Membership::Optional;
                 if member.vote == Vote::Certain {
                     member.vote = Vote::Guarded;
                 }
-                for line in commands(advice).iter().filter(|it| it.starts_with("node")) {
+                for line in commands(advice)
+                    .iter()
+                    .filter(|line| line.starts_with("node"))
+                {
                     operator.run(line)?;
                 }
                 self.rejoin(name, advice)?;

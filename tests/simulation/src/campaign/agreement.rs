@@ -18,22 +18,27 @@ use super::{
 impl Cluster {
     pub(super) fn check_agreement(&self) -> Result<()> {
         let leader = self.leader().context("quorum: no manager is the leader")?;
-        let is_node = |it: &&Member| it.membership == Membership::Required || !it.is_inactive();
+        let is_node =
+            |member: &&Member| member.membership == Membership::Required || !member.is_inactive();
         let nodes: Vec<_> = self.healthy().filter(is_node).collect();
-        nodes.iter().try_for_each(|it| self.check_session(it))?;
+        nodes
+            .iter()
+            .try_for_each(|member| self.check_session(member))?;
         let records: Vec<Value> = leader.read("/nodes")?;
         for member in &nodes {
-            let record = records.iter().find(|it| it["ID"] == member.id());
+            let record = records.iter().find(|record| record["ID"] == member.id());
             self.blame(member, check_record(member, record.unwrap_or(&Value::Null)))?;
         }
-        let managers = || nodes.iter().filter(|it| it.is_manager());
-        let voters: BTreeSet<_> = managers().map(|it| it.id()).collect();
+        let managers = || nodes.iter().filter(|member| member.is_manager());
+        let voters: BTreeSet<_> = managers().map(|member| member.id()).collect();
         for member in managers() {
             self.blame(member, check_membership(member, leader, &voters))?;
         }
         let certificates: Vec<Value> = leader.read("/waxseal/v1/nodes/certificates")?;
         for member in &nodes {
-            let issued = certificates.iter().find(|it| it["node_id"] == member.id());
+            let issued = certificates
+                .iter()
+                .find(|record| record["node_id"] == member.id());
             self.blame(
                 member,
                 check_certificate(member, issued.unwrap_or(&Value::Null)),
@@ -41,16 +46,16 @@ impl Cluster {
         }
         let ca: Value = leader.read("/waxseal/v1/ca")?;
         let mut old_issuers = ca["open_issuers"].as_array().into_iter().flatten();
-        let are_unused =
-            old_issuers.all(|it| it["kept_open_by"][0].is_null() && it["compromised"] != true);
+        let are_unused = old_issuers
+            .all(|issuer| issuer["kept_open_by"][0].is_null() && issuer["compromised"] != true);
         ensure!(
             ca["rotating"] == false && are_unused,
             "rotation: the CA rotation didn't finish: {ca}"
         );
-        let checkpoint = |it: &Member| it.node.trust_file("swarm-trust");
+        let checkpoint = |member: &Member| member.node.trust_file("swarm-trust");
         // A rotation after a compromise isn't over until the history has a new key.
         ensure!(
-            checkpoint(leader).is_some_and(|it| !it.ends_with(" \nend\n")),
+            checkpoint(leader).is_some_and(|checkpoint| !checkpoint.ends_with(" \nend\n")),
             "history: the leader's checkpoint has no key"
         );
         for member in &nodes {
@@ -65,7 +70,9 @@ impl Cluster {
 
     /// Returns the hosts that have stopped being managers since the nodes last agreed.
     fn former_managers(&self) -> Vec<HostName> {
-        self.names(|it| it.role == Some(Role::Manager) && !(it.is_healthy() && it.is_manager()))
+        self.names(|member| {
+            member.role == Some(Role::Manager) && !(member.is_healthy() && member.is_manager())
+        })
     }
 
     /// Requires that all nodes have the same floor, that it has moved if a manager has lost trust,
@@ -102,12 +109,14 @@ impl Cluster {
             let requests = self
                 .recent_steps
                 .iter()
-                .filter(|it| it.changes_role_of(name));
+                .filter(|step| step.changes_role_of(name));
             let member = &self.members[&name];
             requests.count() > 1 || !member.is_healthy() || member.status.role == role
         };
-        let has_renewed = |it: &Member| {
-            !it.is_healthy() || it.is_inactive() || it.read_certificate() != it.certificate
+        let has_renewed = |member: &Member| {
+            !member.is_healthy()
+                || member.is_inactive()
+                || member.read_certificate() != member.certificate
         };
         let is_aborted = self.recent_steps.contains(&Step::Rotate(Key::Abort));
         for step in self.acknowledged.iter().filter(|_| self.notes.is_empty()) {
@@ -128,9 +137,13 @@ impl Cluster {
     }
 
     pub(super) fn check_session(&self, member: &Member) -> Result<()> {
-        let mut codes = member.status.warning_details.iter().map(|it| it.code);
+        let mut codes = member
+            .status
+            .warning_details
+            .iter()
+            .map(|warning| warning.code);
         let is_cut_off =
-            codes.any(|it| matches!(it, WarningCode::NoSession | WarningCode::RejoinPending));
+            codes.any(|code| matches!(code, WarningCode::NoSession | WarningCode::RejoinPending));
         ensure!(
             member.status.state == LocalNodeState::Active && !is_cut_off,
             "session: {} has no session: {}",
@@ -179,8 +192,8 @@ fn check_membership(member: &Member, leader: &Member, voters: &BTreeSet<&str>) -
     let own = group
         .managers
         .iter()
-        .filter(|it| it.voter)
-        .map(|it| it.node_id.as_str());
+        .filter(|manager| manager.voter)
+        .map(|manager| manager.node_id.as_str());
     ensure!(
         own.collect::<BTreeSet<_>>() == *voters && group.managers.len() == voters.len(),
         "membership: the Raft members aren't exactly the managers"

@@ -47,23 +47,27 @@ impl Operator {
 
 impl Cluster {
     pub(super) fn operator(&self) -> Operator {
-        let managers = self.healthy().filter(|it| it.vote != Vote::None);
+        let managers = self.healthy().filter(|member| member.vote != Vote::None);
         let mut managers: Vec<&Member> = managers.collect();
         let first = (self.markers.len() + self.recent_steps.len()) % managers.len().max(1);
         managers.rotate_left(first);
-        managers.sort_by_key(|it| !it.is_manager());
+        managers.sort_by_key(|member| !member.is_manager());
         Operator(
             managers
                 .iter()
-                .map(|it| (it.node.name.clone(), it.node.cli.clone()))
+                .map(|member| (member.node.name.clone(), member.node.cli.clone()))
                 .collect(),
         )
     }
 
     /// Runs commands on a manager in the background, and stops at the first failure.
     pub(super) fn request(&mut self, lines: impl IntoIterator<Item: ToString>) {
-        let lines: Vec<_> = lines.into_iter().map(|it| it.to_string()).collect();
-        self.spawn(move |operator| lines.iter().try_for_each(|it| operator.run(it).map(drop)));
+        let lines: Vec<_> = lines.into_iter().map(|line| line.to_string()).collect();
+        self.spawn(move |operator| {
+            lines
+                .iter()
+                .try_for_each(|line| operator.run(line).map(drop))
+        });
     }
 
     pub(super) fn await_commands(&mut self) {
@@ -83,7 +87,7 @@ impl Cluster {
     }
 
     pub(super) fn has_commands(&mut self) -> bool {
-        for command in self.commands.extract_if(.., |it| it.is_finished()) {
+        for command in self.commands.extract_if(.., |handle| handle.is_finished()) {
             match command.join() {
                 Ok(Some(step)) => self.acknowledged.push(step),
                 _ => self.has_failed_command = true,
@@ -117,7 +121,7 @@ impl Cluster {
     pub(super) fn cancel_join(&mut self, name: HostName) -> Result<()> {
         // Repeating the command would override the warning that the quorum needs the node.
         let note = format!("the operator canceled the join of {name}");
-        if self.notes.iter().any(|it| it.starts_with(&note)) {
+        if self.notes.iter().any(|other| other.starts_with(&note)) {
             return self.skip_step("the join was already canceled");
         }
         let member = self.member(name)?;
@@ -126,10 +130,9 @@ impl Cluster {
             && member.status.state == LocalNodeState::Pending
         {
             let cli = member.node.cli.clone();
-            let is_calm = self
-                .members
-                .values()
-                .all(|it| it.is_healthy() || it.role.is_none() && it.vote == Vote::None);
+            let is_calm = self.members.values().all(|member| {
+                member.is_healthy() || member.role.is_none() && member.vote == Vote::None
+            });
             let when = if is_calm { "" } else { " during a fault" };
             self.note(format!("{note}{when}"));
             self.spawn(move |_| cli.ok_line("swarm leave --force").map(drop));
@@ -189,8 +192,8 @@ impl Cluster {
     /// Revokes a manager's certificate. That takes its vote away immediately, so the operator does
     /// it only while the other managers have a quorum without it.
     pub(super) fn revoke(&mut self, name: HostName) -> Result<()> {
-        let managers = self.names(|it| it.vote != Vote::None);
-        let certain = self.names(|it| it.is_healthy() && it.vote == Vote::Certain);
+        let managers = self.names(|member| member.vote != Vote::None);
+        let certain = self.names(|member| member.is_healthy() && member.vote == Vote::Certain);
         if managers != certain || managers.len() < 3 || !managers.contains(&name) {
             return self.skip_step("the host isn't one of at least three healthy managers");
         }

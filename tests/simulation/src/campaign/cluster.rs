@@ -191,7 +191,8 @@ impl Cluster {
         self.recent_steps.push(step);
         self.predict_key_findings(step);
         if step == Step::Rotate(Key::CompromisedNodeCa) {
-            self.cut_off.extend(self.names(|it| !it.is_healthy()));
+            self.cut_off
+                .extend(self.names(|member| !member.is_healthy()));
         }
         if let Step::Skew(_, seconds) = step {
             self.clock_set_at = Some(Instant::now());
@@ -235,7 +236,9 @@ impl Cluster {
             Step::SkipDays(days) => {
                 self.skipped_days += u32::from(days);
                 // The certificates in the copies may expire, and then they prove nothing.
-                self.members.values_mut().for_each(|it| it.copy = None);
+                self.members
+                    .values_mut()
+                    .for_each(|member| member.copy = None);
                 crate::skip(Duration::from_hours(24) * days.into());
             }
             Step::Mend(from, to) => self.mend(from, to)?,
@@ -286,27 +289,33 @@ impl Cluster {
     }
 
     pub(super) fn healthy(&self) -> impl Iterator<Item = &Member> {
-        self.members.values().filter(|it| it.is_healthy())
+        self.members.values().filter(|member| member.is_healthy())
     }
 
     /// Returns a healthy host that reported itself as the leader.
     pub(super) fn leader(&self) -> Option<&Member> {
-        self.healthy().find(|it| it.is_leader())
+        self.healthy().find(|member| member.is_leader())
     }
 
     /// Returns a healthy manager that has a leader. The leader itself may be on a faulty host,
     /// because it keeps its role as long as it can do its work.
     pub(super) fn serving_manager(&self) -> Result<&Member> {
-        let has_leader = |it: &&Member| it.status.group.iter().any(|it| it.leader.is_some());
+        let has_leader = |member: &&Member| {
+            member
+                .status
+                .group
+                .iter()
+                .any(|status| status.leader.is_some())
+        };
         let manager = self.healthy().filter(has_leader).last();
         manager.context("quorum: no manager has a leader")
     }
 
     /// Returns true if the healthy hosts have a quorum at every stage of the role changes.
     pub(super) fn must_have_quorum(&self) -> bool {
-        let counts = |it: &&Member| matches!(it.vote, Vote::Certain | Vote::Guarded);
+        let counts = |member: &&Member| matches!(member.vote, Vote::Certain | Vote::Guarded);
         let missing = self
-            .names(|it| !it.is_healthy() && it.vote != Vote::None)
+            .names(|member| !member.is_healthy() && member.vote != Vote::None)
             .len();
         missing == 0 || self.healthy().filter(counts).count() > missing
     }
@@ -334,7 +343,7 @@ impl Cluster {
         if !member.is_healthy() {
             let mut leaders = self
                 .healthy()
-                .filter_map(|it| it.status.group.as_ref()?.leader.as_deref());
+                .filter_map(|member| member.status.group.as_ref()?.leader.as_deref());
             let leads = if leaders.any(|id| id == member.id()) {
                 ", but still the leader"
             } else {
@@ -345,13 +354,14 @@ impl Cluster {
         let status = &member.status;
         let host_at = |addr: &String| {
             let mut members = self.members.values();
-            members
-                .find(|it| it.node.remote() == *addr || format!("{}:2377", it.node.name) == *addr)
+            members.find(|member| {
+                member.node.remote() == *addr || format!("{}:2377", member.node.name) == *addr
+            })
         };
         let known: Vec<_> = status
             .managers
             .iter()
-            .filter_map(|it| host_at(&it.addr))
+            .filter_map(|manager| host_at(&manager.addr))
             .collect();
         let mut parts = vec![match (&status.state, &status.role) {
             (LocalNodeState::Active, Some(role)) => role.to_string(),
@@ -372,10 +382,13 @@ impl Cluster {
             );
         }
         if !known.is_empty() {
-            let names: Vec<_> = known.iter().map(|it| it.node.name.as_str()).collect();
-            let mut others = known.iter().filter(|it| it.id() != member.id());
-            let is_current =
-                member.is_leader() || others.any(|it| it.is_healthy() && it.is_manager());
+            let names: Vec<_> = known
+                .iter()
+                .map(|member| member.node.name.as_str())
+                .collect();
+            let mut others = known.iter().filter(|other| other.id() != member.id());
+            let is_current = member.is_leader()
+                || others.any(|member| member.is_healthy() && member.is_manager());
             let which = if is_current {
                 "managers"
             } else {
@@ -400,7 +413,7 @@ impl Member {
             .node
             .engine
             .call("GET", path, None)
-            .and_then(|it| it.expect(200));
+            .and_then(|response| response.expect(200));
         let response = response.with_context(|| format!("read: {path} on {}", self.node.name))?;
         Ok(serde_json::from_slice(&response.body)?)
     }

@@ -36,7 +36,7 @@ enum Fault {
 impl Cluster {
     /// Requires that every healthy manager reports each lasting fault.
     pub(super) fn expect_findings(&mut self) -> Result<()> {
-        let is_observer = |it: &Member| it.is_healthy() && it.vote == Vote::Certain;
+        let is_observer = |member: &Member| member.is_healthy() && member.vote == Vote::Certain;
         if self.faults().next().is_none() || self.names(is_observer).is_empty() {
             return Ok(());
         }
@@ -45,8 +45,11 @@ impl Cluster {
             if cluster.faults().any(|(_, fault)| fault == Fault::FullDisk) {
                 report(cluster.write_marker());
             }
-            let mut observers = cluster.members.values().filter(|it| is_observer(it));
-            observers.try_for_each(|it| cluster.check_faults_are_reported(it))
+            let mut observers = cluster
+                .members
+                .values()
+                .filter(|member| is_observer(member));
+            observers.try_for_each(|member| cluster.check_faults_are_reported(member))
         })?;
         for (member, fault) in self.faults() {
             say(format_args!(
@@ -62,13 +65,13 @@ impl Cluster {
     pub(super) fn expect_health(&mut self) -> Result<()> {
         // If a host loses power twice, its task counts as failing until it has run twice as long as
         // its predecessor. That can exceed the ordinary timeout.
-        let is_on_probation = |it: &Finding| {
-            it.explanation.contains("a task is running again")
-                && it.explanation.contains("the host restarted")
+        let is_on_probation = |finding: &Finding| {
+            finding.explanation.contains("a task is running again")
+                && finding.explanation.contains("the host restarted")
         };
         let is_slow = |member: &Member| {
             let mut warnings = member.status.warning_details.iter();
-            warnings.any(|it| it.code == Code::SlowDisk)
+            warnings.any(|warning| warning.code == Code::SlowDisk)
         };
         self.wait_until(|cluster| {
             // A manager notices that its disk has recovered only when it writes.
@@ -82,16 +85,19 @@ impl Cluster {
     }
 
     fn check_health(&self, is_ignored: impl Fn(&Finding) -> bool) -> Result<()> {
-        for member in self.healthy().filter(|it| it.role.is_some()) {
+        for member in self.healthy().filter(|member| member.role.is_some()) {
             let (name, diagnosis) = (&member.node.name, diagnose(member)?);
             let mut problems = problems(&diagnosis);
             let is_due = member.is_manager() && self.key_findings.exposure == Expected::Always;
             ensure!(
-                !is_due || problems.iter().any(|it| it.code == Code::KeysExposed),
+                !is_due
+                    || problems
+                        .iter()
+                        .any(|finding| finding.code == Code::KeysExposed),
                 "findings: {name} doesn't report the keys of a revoked manager"
             );
-            problems.retain(|it| !self.is_chosen(it.code) && !self.is_real_gap(it));
-            problems.retain(|it| !is_ignored(it));
+            problems.retain(|finding| !self.is_chosen(finding.code) && !self.is_real_gap(finding));
+            problems.retain(|finding| !is_ignored(finding));
             ensure!(
                 problems.is_empty(),
                 "health: {name} still reports {}",
@@ -109,7 +115,7 @@ impl Cluster {
     /// Returns the lasting faults of the hosts that are known to be in the cluster.
     fn faults(&self) -> impl Iterator<Item = (&Member, Fault)> {
         let members = self.members.values();
-        let members = members.filter(|it| it.membership == Membership::Required);
+        let members = members.filter(|member| member.membership == Membership::Required);
         members.filter_map(|member| Some((member, lasting_fault(member)?)))
     }
 
@@ -117,10 +123,10 @@ impl Cluster {
         let diagnosis = diagnose(observer)?;
         let problems = problems(&diagnosis);
         let group = observer.status.group.as_ref();
-        let leader = group.and_then(|it| it.leader.as_deref());
+        let leader = group.and_then(|status| status.leader.as_deref());
         for (member, fault) in self.faults() {
             let name = &member.node.name;
-            let explains = |it: &&Finding| match it.code {
+            let explains = |finding: &&Finding| match finding.code {
                 Code::NoQuorum => true,
                 // Without a healthy majority, the leader may be a faulty host.
                 Code::CheckIncomplete => !self.must_have_quorum(),
@@ -128,7 +134,7 @@ impl Cluster {
                 Code::ManagerWouldStayLocked | Code::NodeCertificateExpiring => false,
                 // Clocks are compared with the leader's.
                 Code::ClockSkew if leader == Some(member.id()) => fault == Fault::WrongClock,
-                _ => it.subject.id == member.id() && it.subject.name == *name,
+                _ => finding.subject.id == member.id() && finding.subject.name == *name,
             };
             ensure!(
                 problems.iter().any(explains),
@@ -146,13 +152,13 @@ impl Cluster {
         let claim = (finding.explanation).split_once(" days ahead of the last log entry");
         let days = claim.and_then(|(start, _)| start.rsplit(' ').next()?.parse::<u32>().ok());
         finding.code == Code::ClockSkew
-            && self.healthy().filter(|it| it.is_manager()).count() < 3
+            && self.healthy().filter(|member| member.is_manager()).count() < 3
             && days.is_some_and(|days| days <= self.skipped_days + self.set_back_days)
     }
 
     /// Returns true if a finding with this code follows from what the operator did or didn't do.
     fn is_chosen(&self, code: Code) -> bool {
-        let managers = self.healthy().filter(|it| it.is_manager()).count();
+        let managers = self.healthy().filter(|member| member.is_manager()).count();
         match code {
             Code::TwoManagers => managers == 2,
             // Peer unlock needs a quorum without the manager that restarts.
@@ -195,11 +201,11 @@ fn lasting_fault(member: &Member) -> Option<Fault> {
 fn problems(diagnosis: &Diagnosis) -> Vec<&Finding> {
     let findings = diagnosis.findings.iter();
     findings
-        .filter(|it| it.severity != Severity::Notice)
+        .filter(|finding| finding.severity != Severity::Notice)
         .collect()
 }
 
 fn list(findings: &[&Finding]) -> String {
-    let describe = |it: &&Finding| format!("{}: {}", it.code.name(), it.explanation);
+    let describe = |finding: &&Finding| format!("{}: {}", finding.code.name(), finding.explanation);
     format!("{:?}", findings.iter().map(describe).collect::<Vec<_>>())
 }

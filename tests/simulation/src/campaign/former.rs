@@ -65,13 +65,13 @@ impl Cluster {
         self.recent_steps.push(Step::Revive(name, revival));
         sleep(PAUSE);
         self.wait_until(|cluster| cluster.check_agreement())?;
-        let mut workers = self.names(|it| it.role == Some(Role::Worker));
-        workers.retain(|it| *it != name);
+        let mut workers = self.names(|member| member.role == Some(Role::Worker));
+        workers.retain(|host| *host != name);
         let member = self.member(name)?;
         // The clients use the managers' sockets, so their requests would reach the copy.
         let copy = (member.copy.as_ref()).filter(|_| member.role != Some(Role::Manager));
-        let copy = copy.filter(|it| it.has_lost_trust && !workers.is_empty());
-        let Some(copy) = copy.map(|it| it.dir.clone()) else {
+        let copy = copy.filter(|copy| copy.has_lost_trust && !workers.is_empty());
+        let Some(copy) = copy.map(|copy| copy.dir.clone()) else {
             return self.skip_step("there is no worker, or no copy of a former manager");
         };
         // The host's current data and tasks are set aside, so that it can continue afterward.
@@ -89,7 +89,9 @@ impl Cluster {
         }
         self.members.insert(name, former);
         lured.context("former manager")?;
-        let sessions = workers.iter().map(|it| self.members[it].node.sessions());
+        let sessions = workers
+            .iter()
+            .map(|host| self.members[host].node.sessions());
         let sessions = sessions.collect::<Result<Vec<_>>>()?;
         self.heal(name)?;
         // This also unlocks the host, which the quorum may need.
@@ -108,13 +110,18 @@ impl Cluster {
         revival: Revival,
         workers: &[HostName],
     ) -> Result<()> {
-        let workers = self.members.iter_mut().filter(|it| workers.contains(it.0));
+        let workers = self
+            .members
+            .iter_mut()
+            .filter(|member| workers.contains(member.0));
         let mut workers: Vec<_> = workers.map(|(_, it)| &mut it.node).collect();
         use_new_directories(former)?;
         copy_dir(&copy, &former.data_root())?;
         // A copy can be too late to be of use, such as after the manager has discarded its log.
         if let Err(error) = start(former, revival, &self.keyring) {
-            workers.iter().for_each(|it| it.host.reset_connections());
+            workers
+                .iter()
+                .for_each(|node| node.host.reset_connections());
             return self.skip_step(&format!("the copy doesn't run: {error:#}"));
         }
         former.fails_to_lure(&mut workers)?;

@@ -69,14 +69,14 @@ impl Generator {
     pub(super) fn round(&mut self, cluster: &Cluster) -> Vec<Step> {
         let is_settled = cluster.recent_steps.is_empty();
         if is_settled {
-            self.managers = cluster.names(|it| it.role == Some(Role::Manager));
-            self.workers = cluster.names(|it| it.role == Some(Role::Worker));
-            self.spares =
-                cluster.names(|it| it.role.is_none() && it.condition == Condition::Healthy);
+            self.managers = cluster.names(|member| member.role == Some(Role::Manager));
+            self.workers = cluster.names(|member| member.role == Some(Role::Worker));
+            self.spares = cluster
+                .names(|member| member.role.is_none() && member.condition == Condition::Healthy);
             let unused = cluster.unused_name().0;
             self.spares.extend([unused, unused + 1].map(HostName));
         }
-        self.targets = cluster.names(|it| it.is_healthy() && Member::is_leader(it));
+        self.targets = cluster.names(|member| member.is_healthy() && Member::is_leader(member));
         match self.random.below(30) {
             0 | 1 if is_settled => self.disaster(),
             2 if is_settled => self.months_pass(),
@@ -92,7 +92,7 @@ impl Generator {
         if !cluster.recent_steps.is_empty() {
             return Vec::new();
         }
-        let name = self.pick(&cluster.names(|it| it.role.is_some()));
+        let name = self.pick(&cluster.names(|member| member.role.is_some()));
         let seconds = self.pick(&[200, -200, 2_000, -2_000, 2 * DAY]);
         vec![self.pick(&[
             Step::Kill(name),
@@ -296,7 +296,11 @@ impl Generator {
     /// Adds a fault, and returns the host that it affects most.
     fn fault(&mut self) -> HostName {
         let name = self.pick(&[self.nodes(), self.targets.clone(), self.targets.clone()].concat());
-        let others: Vec<_> = self.nodes().into_iter().filter(|it| *it != name).collect();
+        let others: Vec<_> = self
+            .nodes()
+            .into_iter()
+            .filter(|host| *host != name)
+            .collect();
         let steps = match self.random.below(25) {
             0..=2 => vec![Step::Kill(name)],
             3 => vec![Step::Stop(name)],
@@ -308,7 +312,7 @@ impl Generator {
             11 => vec![Step::ExhaustDisk(name)],
             12 => vec![Step::SlowDisk(name, self.pick(&[30, 200, 700, 2_500]))],
             13 | 14 => vec![Step::Isolate(name)],
-            15 if !others.is_empty() => others.iter().map(|it| Step::Cut(name, *it)).collect(),
+            15 if !others.is_empty() => others.iter().map(|host| Step::Cut(name, *host)).collect(),
             16 if !others.is_empty() => vec![Step::Cut(self.pick(&others), name)],
             17 if !others.is_empty() => return self.flap(name, &others),
             18 => vec![Step::LoseResponses(name)],
@@ -333,7 +337,7 @@ impl Generator {
     fn flap(&mut self, name: HostName, others: &[HostName]) -> HostName {
         let links: Vec<_> = others
             .iter()
-            .flat_map(|it| [(name, *it), (*it, name)])
+            .flat_map(|host| [(name, *host), (*host, name)])
             .collect();
         for step in [Step::Cut, Step::Mend] {
             for (from, to) in self.shuffled(links.clone()) {

@@ -43,7 +43,12 @@ impl Cluster {
             member.has_had_vote |= member.vote != Vote::None;
         }
         match step {
-            Step::Remove(name) if self.members.get(&name).is_some_and(|it| it.has_had_vote) => {
+            Step::Remove(name)
+                if self
+                    .members
+                    .get(&name)
+                    .is_some_and(|member| member.has_had_vote) =>
+            {
                 self.key_findings.allow_exposure();
             }
             Step::Rotate(Key::ServiceCa | Key::Jwt | Key::Network | Key::Sealing | Key::Login) => {
@@ -59,7 +64,7 @@ impl Cluster {
         let may_be_outdated = keys.has_rotated
             || self.skipped_days > 0
             || self.clock_set_at.is_some()
-            || self.leader().and_then(|it| it.node.floor()) != self.backup_floor;
+            || self.leader().and_then(|member| member.node.floor()) != self.backup_floor;
         match code {
             Code::KeysExposed => keys.exposure,
             // The clients also record backups, so this finding can clear at any time.

@@ -75,13 +75,13 @@ impl Cluster {
             Some(&json!({"Name": name, "Data": "eA=="})),
         );
         created
-            .and_then(|it| it.expect(201))
+            .and_then(|response| response.expect(201))
             .context("quorum: a write fails")?;
         let nodes = self
             .members
             .values()
-            .filter(|it| it.membership == Membership::Required);
-        let nodes = nodes.map(|it| it.id().to_owned()).collect();
+            .filter(|member| member.membership == Membership::Required);
+        let nodes = nodes.map(|member| member.id().to_owned()).collect();
         self.markers.push(Marker {
             nodes,
             name,
@@ -92,11 +92,14 @@ impl Cluster {
 
     /// Requires that the healthy managers have every marker.
     pub(super) fn read_markers(&mut self) -> Result<()> {
-        for name in self.names(|it| it.is_healthy() && (it.is_leader() || it.vote == Vote::Certain))
-        {
+        for name in self.names(|member| {
+            member.is_healthy() && (member.is_leader() || member.vote == Vote::Certain)
+        }) {
             let configs: Vec<Value> = self.members[&name].read("/configs")?;
             for marker in &mut self.markers {
-                let is_there = configs.iter().any(|it| it["Spec"]["Name"] == marker.name);
+                let is_there = configs
+                    .iter()
+                    .any(|config| config["Spec"]["Name"] == marker.name);
                 ensure!(is_there, "data: {name} has lost {}", marker.name);
                 marker.holders.insert(name);
             }
@@ -106,10 +109,13 @@ impl Cluster {
 
     /// Points the clients at the leader and at another manager, and starts them if necessary.
     pub(super) fn direct_load(&mut self) -> Result<()> {
-        let mut managers: Vec<_> = self.healthy().filter(|it| it.is_manager()).collect();
+        let mut managers: Vec<_> = self
+            .healthy()
+            .filter(|member| member.is_manager())
+            .collect();
         let first = self.markers.len() % managers.len();
         managers.rotate_left(first);
-        managers.sort_by_key(|it| !it.is_leader());
+        managers.sort_by_key(|member| !member.is_leader());
         let mut engines = Vec::new();
         for (group, manager) in (0..CLIENT_GROUPS).zip(managers.iter().cycle()) {
             let link = PathBuf::from(format!("{ROOT}/clients-{group}"));
@@ -166,7 +172,7 @@ impl Cluster {
             // Otherwise, the checks below would have nothing to find.
             load.burst();
             ensure!(
-                values.values().any(|it| *it > 1),
+                values.values().any(|value| *value > 1),
                 "load: no secret was updated"
             );
             Ok(())
@@ -182,7 +188,7 @@ impl Cluster {
         let values = load.clients.read_all(&leader.node.engine)?;
         let mut running: BTreeMap<_, _> = self
             .healthy()
-            .flat_map(|it| it.node.tasks.running())
+            .flat_map(|member| member.node.tasks.running())
             .collect();
         let mut tasks = Vec::new();
         for record in leader.read::<Vec<Value>>("/tasks")? {
@@ -210,7 +216,11 @@ impl Cluster {
             name,
             ..Task::default()
         }));
-        let replicas = [(SERVICE.to_owned(), self.names(|it| it.role.is_some()).len())].into();
+        let replicas = [(
+            SERVICE.to_owned(),
+            self.names(|member| member.role.is_some()).len(),
+        )]
+        .into();
         let violations = Tasks {
             replicas,
             root: String::new(),
@@ -226,7 +236,7 @@ impl Cluster {
         let status: Value = leader.read("/waxseal/v1/audit")?;
         let key = status["key"].as_str().context("no key")?.parse()?;
         let mut logs = Vec::new();
-        for manager in self.healthy().filter(|it| it.is_manager()) {
+        for manager in self.healthy().filter(|member| member.is_manager()) {
             let (engine, begin) = (&manager.node.engine, load.clients.now());
             let export = engine
                 .call("GET", "/waxseal/v1/audit/export", None)?
@@ -238,7 +248,7 @@ impl Cluster {
                 .status
                 .group
                 .as_ref()
-                .is_some_and(|it| it.backup_at.is_some());
+                .is_some_and(|status| status.backup_at.is_some());
             log.error
                 .take_if(|error| is_restored && error.starts_with("it starts at record"));
             // A new manager can't export the log until it has fetched the earlier records.
@@ -246,7 +256,7 @@ impl Cluster {
             let start = log
                 .records
                 .iter()
-                .position(|it| it.subject == load.first_secret);
+                .position(|record| record.subject == load.first_secret);
             log.records
                 .drain(..start.context("the first record is missing")?);
             logs.push(Event::Audit(log));

@@ -108,13 +108,13 @@ fn check_logs(cluster: &Cluster) -> Result<()> {
 /// Returns the recent steps, with the hosts renamed to fit a new cluster of the same shape.
 fn ending(cluster: &Cluster, authority: Authority, unlock: Unlock) -> String {
     let [mut managers, workers, others] = [Some(Role::Manager), Some(Role::Worker), None]
-        .map(|role| cluster.names(|it| it.role == role));
+        .map(|role| cluster.names(|member| member.role == role));
     managers.sort_by_key(|name| Some(*name) != cluster.settled_leader);
     let first = Step::Cluster(managers.len() as u8, workers.len() as u8, authority, unlock);
     let names = [managers, workers, others].concat();
     let rename = |word: &str| match names
         .iter()
-        .position(|it| it.to_string() == word.trim_end())
+        .position(|host| host.to_string() == word.trim_end())
     {
         Some(index) => word.replace(word.trim_end(), &HostName(index as u8 + 1).to_string()),
         None => word.to_owned(),

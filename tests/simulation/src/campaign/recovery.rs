@@ -28,7 +28,7 @@ impl Cluster {
         match load.record_backup(|| create_backup(&leader.node, &path)) {
             Ok(()) => {
                 self.backup = Some((path, self.markers.clone()));
-                self.backup_managers = self.names(|it| it.vote != Vote::None);
+                self.backup_managers = self.names(|member| member.vote != Vote::None);
                 self.backup_floor = floor;
             }
             Err(error) if self.backup.is_none() => return Err(error),
@@ -45,18 +45,19 @@ impl Cluster {
         self.end_commands();
         let mut survivors = Vec::new();
         self.wait_until(|cluster| {
-            let advises = |it: &Member, text: &str| {
-                it.is_healthy() && it.status.next.iter().any(|step| step.contains(text))
+            let advises = |member: &Member, text: &str| {
+                member.is_healthy() && member.status.next.iter().any(|step| step.contains(text))
             };
-            let remaining =
-                cluster.names(|it| it.is_healthy() && it.is_manager() && !advises(it, LAST_RESORT));
-            survivors = cluster.names(|it| {
-                advises(it, "init --force-new-cluster")
-                    && (remaining.is_empty() || !advises(it, LAST_RESORT))
+            let remaining = cluster.names(|member| {
+                member.is_healthy() && member.is_manager() && !advises(member, LAST_RESORT)
+            });
+            survivors = cluster.names(|member| {
+                advises(member, "init --force-new-cluster")
+                    && (remaining.is_empty() || !advises(member, LAST_RESORT))
             });
             let has_state = cluster
                 .healthy()
-                .any(|it| it.status.role == Some(LocalRole::Manager));
+                .any(|member| member.status.role == Some(LocalRole::Manager));
             let has_advice = !survivors.is_empty() || !has_state;
             ensure!(
                 has_advice || cluster.write_marker().is_ok(),
@@ -67,7 +68,7 @@ impl Cluster {
         match survivors.get(self.markers.len() % survivors.len().max(1)) {
             Some(name) => {
                 // The advice must not lose what any surviving manager holds.
-                let holders = self.names(|it| it.is_healthy() && it.is_manager());
+                let holders = self.names(|member| member.is_healthy() && member.is_manager());
                 self.force(*name, &holders)
             }
             None if self.leader().is_some() => Ok(()),
@@ -77,7 +78,7 @@ impl Cluster {
 
     /// Forces a new cluster while all other managers are down.
     pub(super) fn force_new_cluster(&mut self, name: HostName) -> Result<()> {
-        let running = self.names(|it| it.vote != Vote::None && it.node.is_running());
+        let running = self.names(|member| member.vote != Vote::None && member.node.is_running());
         let member = self.member(name)?;
         if running == [name]
             && member.is_healthy()
@@ -95,7 +96,7 @@ impl Cluster {
         self.end_load()?;
         self.note(format!("the operator forced a new cluster on {name}"));
         self.markers
-            .retain(|marker| holders.iter().any(|it| marker.holders.contains(it)));
+            .retain(|marker| holders.iter().any(|host| marker.holders.contains(host)));
         self.recovered_floor.clone_from(&self.settled_floor);
         let cli = &self.member(name)?.node.cli;
         cli.ok_line("swarm init --force-new-cluster")
@@ -121,7 +122,7 @@ impl Cluster {
     fn start_over(&mut self, manager: HostName) -> Result<()> {
         self.has_recovered = true;
         self.key_findings.record_recovery();
-        let recorded = self.markers.last().map_or(&[][..], |it| &it.nodes);
+        let recorded = self.markers.last().map_or(&[][..], |marker| &marker.nodes);
         for (name, member) in &mut self.members {
             (member.vote, member.membership) = match member.vote {
                 _ if *name == manager => (Vote::Certain, Membership::Required),
@@ -154,8 +155,9 @@ impl Cluster {
         let is_stranded = member.vote == Vote::None && (is_ahead || self.cut_off.contains(&name));
         let mut warnings = member.status.warning_details.iter();
         // This warning means that a rejoin is in progress, unless it suggests `node rejoin`.
-        let is_waiting = warnings
-            .any(|it| it.code == WarningCode::RejoinPending && !it.message.contains("node rejoin"));
+        let is_waiting = warnings.any(|warning| {
+            warning.code == WarningCode::RejoinPending && !warning.message.contains("node rejoin")
+        });
         if is_stranded && !is_waiting {
             report(self.rejoin_with_token(name));
         }
@@ -163,7 +165,7 @@ impl Cluster {
     }
 
     fn rejoin_with_token(&mut self, name: HostName) -> Result<()> {
-        let leader = self.leader().filter(|it| it.vote != Vote::None);
+        let leader = self.leader().filter(|member| member.vote != Vote::None);
         let leader = &leader.context("no leader")?.node;
         let (cli, address, token) = (leader.cli.clone(), leader.remote(), leader.worker_token()?);
         say(format_args!("  {name} is told to rejoin"));

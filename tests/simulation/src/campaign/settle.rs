@@ -73,10 +73,12 @@ impl Cluster {
             member.record_lost_trust();
         }
         self.direct_load()?;
-        self.settled_leader = self.names(|it| it.is_healthy() && it.is_leader()).pop();
+        self.settled_leader = self
+            .names(|member| member.is_healthy() && member.is_leader())
+            .pop();
         // The floor can still be on its way to some nodes, so take the oldest one.
-        let floors = self.healthy().filter_map(|it| it.node.floor());
-        self.settled_floor = floors.min_by_key(|it| it.number);
+        let floors = self.healthy().filter_map(|member| member.node.floor());
+        self.settled_floor = floors.min_by_key(|floor| floor.number);
         self.recovered_floor = None;
         self.recent_steps.clear();
         self.cut_off.clear();
@@ -92,7 +94,7 @@ impl Cluster {
         self.wait_until(|cluster| {
             let mut nodes = cluster
                 .healthy()
-                .filter(|it| it.membership == Membership::Required);
+                .filter(|member| member.membership == Membership::Required);
             nodes.try_for_each(|member| cluster.check_session(member))?;
             drop(nodes);
             cluster.read_markers()
@@ -108,7 +110,7 @@ impl Cluster {
         let has_jumped = self.recent_steps.iter().any(is_jump)
             || self
                 .clock_set_at
-                .is_some_and(|it| it.elapsed() < CLOCK_TIMEOUT);
+                .is_some_and(|at| at.elapsed() < CLOCK_TIMEOUT);
         self.poll(TIMEOUT + CLOCK_TIMEOUT * has_jumped.into(), check)
     }
 
@@ -143,7 +145,7 @@ impl Cluster {
         let member = self.member(name)?;
         member.observe()?;
         let messages = [&member.status.warnings[..], peer_error.as_slice()].concat();
-        let mentions = |text: &str| messages.iter().any(|it| it.contains(text));
+        let mentions = |text: &str| messages.iter().any(|message| message.contains(text));
         let is_rejoining = mentions("node rejoin") && self.rejoin_if_stranded(name);
         let member = self.members.get_mut(&name).context("the host is missing")?;
         if self.cut_off.contains(&name)
@@ -185,28 +187,33 @@ impl Cluster {
             "command: a command is still running"
         );
         let is_known = |id: &str| records.iter().any(|record| record["ID"] == id);
-        let is_removed = |it: &Member| {
-            it.membership == Membership::Optional && !it.id().is_empty() && !is_known(it.id())
+        let is_removed = |member: &Member| {
+            member.membership == Membership::Optional
+                && !member.id().is_empty()
+                && !is_known(member.id())
         };
-        if let Some(name) = self.names(|it| it.is_healthy() && is_removed(it)).pop() {
+        if let Some(name) = self
+            .names(|member| member.is_healthy() && is_removed(member))
+            .pop()
+        {
             self.member(name)?.membership = Membership::Ended;
             bail!("removal: {name} hasn't left");
         }
         if let Some(member) = self
             .healthy()
-            .find(|it| it.status.state != LocalNodeState::Active && !it.is_inactive())
+            .find(|member| member.status.state != LocalNodeState::Active && !member.is_inactive())
         {
             bail!("state: {} is {}", member.node.name, self.summarize(member));
         }
         let ids = records.iter().filter_map(|record| record["ID"].as_str());
         let lost: Vec<_> = ids
-            .filter(|id| self.healthy().all(|it| it.id() != *id))
+            .filter(|id| self.healthy().all(|member| member.id() != *id))
             .collect();
         if !lost.is_empty() {
             let is_worker = |id: &&str| {
                 self.members
                     .values()
-                    .any(|it| it.id() == *id && !it.has_had_vote)
+                    .any(|member| member.id() == *id && !member.has_had_vote)
             };
             let (cli, are_workers) = (leader.node.cli.clone(), lost.iter().all(is_worker));
             if !are_workers {
@@ -219,7 +226,10 @@ impl Cluster {
                 .context("removal")?;
             bail!("removal: {lost} is still listed");
         }
-        if self.healthy().any(|it| !it.status.warnings.is_empty()) {
+        if self
+            .healthy()
+            .any(|member| !member.status.warnings.is_empty())
+        {
             approve_rejoins(leader, self.has_recovered)?;
         }
         Ok(())
@@ -241,15 +251,15 @@ fn approve_rejoins(leader: &Member, has_recovered: bool) -> Result<()> {
     let returns: Returns = leader.read("/waxseal/v1/returns")?;
     for node in returns.nodes {
         let name = &node.hostname;
-        let waiting = node.waiting.as_ref().filter(|it| !it.approved);
+        let waiting = node.waiting.as_ref().filter(|waiting| !waiting.approved);
         let has_values = !node.unsaved_values.is_empty() || node.has_unlisted_values;
-        let is_unrecorded = waiting.is_some_and(|it| it.reason.contains("no record"));
+        let is_unrecorded = waiting.is_some_and(|waiting| waiting.reason.contains("no record"));
         ensure!(
             has_recovered || !(has_values || is_unrecorded),
             "approval: {name} waits for something that only a recovery can lose: {node:?}"
         );
         let mut words = vec!["node", "approve", "--detach", &node.node_id];
-        words.extend(waiting.iter().flat_map(|it| ["--key", &it.key]));
+        words.extend(waiting.iter().flat_map(|waiting| ["--key", &waiting.key]));
         if has_values {
             say(format_args!("  discarding the values on {name}"));
             words.push("--discard-unsaved");

@@ -62,7 +62,7 @@ impl Cli {
             // All simulated processes share the standard library's buffers, so leave them empty.
             let _ = io::stdout().flush();
             let _ = io::copy(&mut io::stdin(), &mut io::sink());
-            let _ = sender.send((0..=u8::MAX).find(|it| ExitCode::from(*it) == code));
+            let _ = sender.send((0..=u8::MAX).find(|byte| ExitCode::from(*byte) == code));
         });
         let Ok(Some(code)) = exited.recv_timeout(TIMEOUT) else {
             process.kill();

@@ -26,7 +26,7 @@ impl Node {
     #[must_use]
     pub fn floor(&self) -> Option<Floor> {
         let text = self.trust_file("swarm-trust-floor")?;
-        let line = text.lines().find_map(|it| it.strip_prefix("floor "))?;
+        let line = text.lines().find_map(|line| line.strip_prefix("floor "))?;
         let (number, key) = line.split_once(' ')?;
         Some(Floor {
             number: number.parse().ok()?,

@@ -54,7 +54,7 @@ impl Tasks {
 
     /// Makes every running task exit with `code`.
     pub fn exit(&self, code: i32) {
-        for task in self.0.lock().values().filter(|it| it.is_running()) {
+        for task in self.0.lock().values().filter(|task| task.is_running()) {
             task.state.send_modify(|state| *state = Err(code));
         }
     }
@@ -111,8 +111,8 @@ impl Executor for Tasks {
         let files = launch
             .files
             .iter()
-            .map(|it| (it.path.clone(), it.data.to_vec()));
-        let has = |variable: &str| launch.spec.env.iter().any(|it| it == variable);
+            .map(|file| (file.path.clone(), file.data.to_vec()));
+        let has = |variable: &str| launch.spec.env.iter().any(|entry| entry == variable);
         let state = if has(Tasks::FAIL) || has(Tasks::COMPLETE) {
             Err(has(Tasks::FAIL).into())
         } else {
@@ -124,7 +124,7 @@ impl Executor for Tasks {
         };
         let earlier = self.0.lock().insert(launch.task_id, task.clone());
         assert!(
-            !earlier.is_some_and(|it| it.is_running()),
+            !earlier.is_some_and(|task| task.is_running()),
             "a running task was started again"
         );
         Box::pin(async move {
@@ -202,7 +202,10 @@ impl TaskProcess for Task {
         _: &ReadTracker,
     ) -> Result<(), ChangeError> {
         let mut files = self.files()?;
-        files.extend(new.iter().map(|it| (it.path.clone(), it.data.to_vec())));
+        files.extend(
+            new.iter()
+                .map(|content| (content.path.clone(), content.data.to_vec())),
+        );
         self.state.send_modify(|state| *state = state_with(files));
         Ok(())
     }
@@ -216,7 +219,7 @@ impl TaskProcess for Task {
         let files = self.files()?;
         Ok(new
             .iter()
-            .map(|it| files.get(&it.path) != Some(&it.data))
+            .map(|content| files.get(&content.path) != Some(&content.data))
             .collect())
     }
 

@@ -43,11 +43,14 @@ impl Node {
     /// Fails if a worker trusts this host in any way, or never connects to it.
     pub fn fails_to_lure(&self, workers: &mut [&mut Node]) -> Result<()> {
         self.host.isolate();
-        let has_leader = self.status()?.group.is_some_and(|it| it.leader.is_some());
+        let has_leader = self
+            .status()?
+            .group
+            .is_some_and(|status| status.leader.is_some());
         // A worker that a manager holds has no session, but it has named its secrets.
         let waiting = || -> Result<Option<Value>> {
             let returns = has_leader.then(|| self.engine.get("/waxseal/v1/returns"));
-            Ok(returns.transpose()?.map(|it| it["nodes"].clone()))
+            Ok(returns.transpose()?.map(|node| node["nodes"].clone()))
         };
         if has_leader {
             let bait = "service create -d --name bait --mode global -- sleep infinity";
@@ -58,7 +61,7 @@ impl Node {
             worker.host.reset_connections();
         }
         sleep(QUIET_TIME);
-        let before = workers.iter().map(|it| it.protected());
+        let before = workers.iter().map(|node| node.protected());
         let (before, waited) = (before.collect::<Result<Vec<_>>>()?, waiting()?);
         for restarts in [false, true] {
             drop(self.host.take_callers());
@@ -87,7 +90,7 @@ impl Node {
         }
         let waiting = waiting()?;
         ensure!(waiting == waited, "a worker asked to return: {waiting:?}");
-        workers.iter().for_each(|it| it.host.reconnect());
+        workers.iter().for_each(|node| node.host.reconnect());
         self.host.isolate();
         self.host.reset_connections();
         Ok(())
@@ -120,7 +123,7 @@ impl Node {
         Ok(Protected {
             sessions: self.sessions()?,
             tasks: self.tasks.running(),
-            managers: managers.map(|it| it.addr).collect(),
+            managers: managers.map(|manager| manager.addr).collect(),
             floor: self.floor(),
             checkpoint: self.trust_file("swarm-trust"),
             root: self.trust_file("swarm-root-ca.crt"),

@@ -209,7 +209,7 @@ impl Node {
     /// Returns true if the daemon is paused.
     #[must_use]
     pub fn is_paused(&self) -> bool {
-        (self.daemon.iter()).any(|it| it.is_paused.load(Ordering::Relaxed))
+        (self.daemon.iter()).any(|daemon| daemon.is_paused.load(Ordering::Relaxed))
     }
 
     /// Returns true if the daemon is running or paused.

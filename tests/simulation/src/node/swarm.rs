@@ -59,7 +59,9 @@ impl Node {
     pub fn secret_names(&self) -> Result<Vec<String>> {
         let secrets = self.engine.get("/secrets")?;
         let secrets = secrets.as_array().context("the response is not a list")?;
-        let names = secrets.iter().filter_map(|it| it["Spec"]["Name"].as_str());
+        let names = secrets
+            .iter()
+            .filter_map(|secret| secret["Spec"]["Name"].as_str());
         Ok(names.map(str::to_owned).collect())
     }
 

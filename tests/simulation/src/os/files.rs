@@ -110,9 +110,9 @@ pub(super) fn sync(fd: RawFd) {
         if let Some(file) = kernel.files.open.get(&fd).cloned() {
             let disk = &mut kernel.host().disk;
             disk.writes
-                .retain(|it| it.at > began || it.inode != file.inode);
+                .retain(|write| write.at > began || write.inode != file.inode);
             disk.names
-                .retain(|it| it.at > began || it.path.parent() != Some(&file.path));
+                .retain(|name| name.at > began || name.path.parent() != Some(&file.path));
         }
     });
 }
@@ -152,7 +152,8 @@ impl Kernel {
         if path.starts_with(&self.host().disk.dir) {
             let reopen = || File::options().read(true).write(true).open(path);
             let handle = flags.intersects(OFlags::WRONLY | OFlags::RDWR).then(reopen);
-            let handle = handle.map(|it| Arc::new(it.expect("an open file can be opened again")));
+            let handle =
+                handle.map(|handle| Arc::new(handle.expect("an open file can be opened again")));
             let path = path.to_owned();
             self.files.open.insert(
                 fd,
@@ -281,9 +282,9 @@ impl Disk {
     fn write_back(&mut self, now: Duration) {
         let is_old = |at: Duration| at + WRITEBACK_DELAY < now;
         self.writes
-            .drain(..self.writes.partition_point(|it| is_old(it.at)));
+            .drain(..self.writes.partition_point(|write| is_old(write.at)));
         self.names
-            .drain(..self.names.partition_point(|it| is_old(it.at)));
+            .drain(..self.names.partition_point(|name| is_old(name.at)));
     }
 }
 

@@ -163,7 +163,10 @@ impl Network {
     }
 
     pub(super) fn take_events(&mut self, epoll: RawFd, limit: usize) -> Vec<libc::epoll_event> {
-        let taken = self.events.extract_if(.., |it| it.0 == epoll).take(limit);
+        let taken = self
+            .events
+            .extract_if(.., |event| event.0 == epoll)
+            .take(limit);
         taken
             .filter_map(|(_, id)| self.sockets[id.0].event())
             .collect()
@@ -388,7 +391,7 @@ impl Kernel {
             return Some(socket.host);
         }
         let mut hosts = self.hosts.iter();
-        let host = Host(hosts.position(|it| it.address == ip && it.booted_at.is_some())?);
+        let host = Host(hosts.position(|state| state.address == ip && state.booted_at.is_some())?);
         let is_lost = match socket.queue.front()? {
             // Connecting takes a round trip, even if it's rejected.
             (_, Segment::Connect) => self.hosts[host.0].cut_to.contains(&socket.host),

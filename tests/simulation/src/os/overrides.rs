@@ -211,7 +211,7 @@ overrides! {
     }
     fn recv(fd: c_int, buffer: *mut u8, length: usize, flags: c_int) -> isize {
         let data = enter(|kernel| kernel.network.receive(fd, length, flags & libc::MSG_PEEK != 0))?;
-        Some(size(data.inspect(|it| buffer.copy_from(it.as_ptr(), it.len())).map(|it| it.len())))
+        Some(size(data.inspect(|data| buffer.copy_from(data.as_ptr(), data.len())).map(|data| data.len())))
     }
     fn shutdown(fd: c_int, how: c_int) -> c_int {
         enter(|kernel| Some(kernel.shut_down(kernel.network.find(fd)?))).map(status)

@@ -107,7 +107,9 @@ pub(super) fn block(wait: Wait, timeout: Option<Duration>) {
     let (own, next) = enter(|kernel| {
         let thread = &mut kernel.threads.all[kernel.threads.current];
         thread.wait = wait;
-        thread.deadline = timeout.map_or(u128::MAX, |it| kernel.now.as_nanos() + it.as_nanos());
+        thread.deadline = timeout.map_or(u128::MAX, |timeout| {
+            kernel.now.as_nanos() + timeout.as_nanos()
+        });
         (thread.turn.clone(), kernel.schedule())
     });
     if !Arc::ptr_eq(&own.0, &next.0) {
@@ -230,7 +232,11 @@ impl Threads {
     }
 
     pub(super) fn set_paused(&mut self, process: Process, is_paused: bool) {
-        for thread in self.all.iter_mut().filter(|it| it.process == process) {
+        for thread in self
+            .all
+            .iter_mut()
+            .filter(|thread| thread.process == process)
+        {
             thread.is_paused = is_paused;
         }
     }
@@ -245,7 +251,12 @@ impl Threads {
 
     fn wake(&mut self, wait: Wait, limit: usize) -> usize {
         let mut woken = 0;
-        for thread in self.all.iter_mut().filter(|it| it.wait == wait).take(limit) {
+        for thread in self
+            .all
+            .iter_mut()
+            .filter(|thread| thread.wait == wait)
+            .take(limit)
+        {
             thread.wait = Wait::Nothing;
             woken += 1;
         }

@@ -47,7 +47,7 @@ impl KnownFailure {
     #[must_use]
     pub fn find(report: &str) -> Option<&'static KnownFailure> {
         let mut all = KnownFailure::all().iter();
-        all.find(|known| known.reports.iter().any(|it| matches(it, report)))
+        all.find(|known| known.reports.iter().any(|other| matches(other, report)))
     }
 
     /// Returns the path of the schedule that reproduces this bug.

@@ -74,7 +74,7 @@ impl Run {
         let played = fs::read_to_string(dir.path().join(campaign::PLAYED_FILE));
         let played = played
             .ok()
-            .and_then(|it| it.parse().ok())
+            .and_then(|text| text.parse().ok())
             .unwrap_or_default();
         Ok(Run {
             seed,
@@ -94,7 +94,9 @@ impl Run {
     #[must_use]
     pub fn failure_kind(&self) -> Option<&str> {
         let check = self.outcome.failure.as_deref()?.split(':').next();
-        self.known_failure().map(|it| it.name.as_str()).or(check)
+        self.known_failure()
+            .map(|failure| failure.name.as_str())
+            .or(check)
     }
 
     /// Returns a smaller schedule that fails in the same way, and its seed. Plays at most `budget`
@@ -117,7 +119,7 @@ impl Run {
         };
         let mut best = (self.played.clone(), self.seed);
         let ending = fs::read_to_string(self.dir.path().join(campaign::ENDING_FILE));
-        if let Some(ending) = ending.ok().and_then(|it| it.parse().ok()) {
+        if let Some(ending) = ending.ok().and_then(|text| text.parse().ok()) {
             for seed in (0..budget as u64 / 4).map(|offset| self.seed.wrapping_add(offset)) {
                 budget -= 1;
                 if fails(&ending, seed)? {

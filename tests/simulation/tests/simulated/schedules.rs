@@ -109,7 +109,7 @@ fn a_seed_repeats_its_run_exactly_in_another_process() -> Result<()> {
     assert_eq!(summary(&first), summary(&again));
     let setup = Schedule(first.played.0[..1].to_vec());
     let hash =
-        |seed| Run::play(seed, Some(&setup), Transcript::Save).map(|it| it.outcome.traffic_hash);
+        |seed| Run::play(seed, Some(&setup), Transcript::Save).map(|run| run.outcome.traffic_hash);
     assert_ne!(hash(1)?, hash(2)?);
     Ok(())
 }
@@ -151,7 +151,11 @@ fn a_schedule_can_have_comments_and_windows_line_endings() -> Result<()> {
 fn reducing_keeps_only_the_steps_that_matter() -> Result<()> {
     let mut schedule: Schedule = "cluster 3 1 intermediate peers".parse()?;
     schedule.0.extend((0..50).map(Step::Wait));
-    let fails = |it: &Schedule, _| Ok([7, 31].iter().all(|time| it.0.contains(&Step::Wait(*time))));
+    let fails = |schedule: &Schedule, _| {
+        Ok([7, 31]
+            .iter()
+            .all(|time| schedule.0.contains(&Step::Wait(*time))))
+    };
     let (reduced, _) = reduce((schedule.clone(), 0), 60, fails)?;
     assert_eq!(
         reduced.to_string(),

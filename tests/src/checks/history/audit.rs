@@ -51,7 +51,7 @@ impl AuditLog {
         };
         let (mut hashes, mut records) = (Vec::new(), Vec::new());
         for line in
-            lines().filter(|it| matches!(ExportLine::parse(it), Some(ExportLine::Record(_))))
+            lines().filter(|line| matches!(ExportLine::parse(line), Some(ExportLine::Record(_))))
         {
             let mut hasher = DefaultHasher::new();
             hasher.write(line);

@@ -123,7 +123,7 @@ impl State {
                 current, values, ..
             } => State::Versions {
                 current: *current,
-                newest: values.iter().map(|it| it.0).max().unwrap_or_default(),
+                newest: values.iter().map(|write| write.0).max().unwrap_or_default(),
             },
         }
     }

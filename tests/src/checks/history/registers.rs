@@ -135,7 +135,7 @@ impl<'a> Register<'a> {
                 let write = self.writes.get(&value);
                 if !used.insert(value) {
                     found.insert(Violation::Reverted { key: key(), value });
-                } else if write.is_some_and(|it| !(last_version..version).contains(&it.0)) {
+                } else if write.is_some_and(|write| !(last_version..version).contains(&write.0)) {
                     found.insert(Violation::Overtaken { key: key(), value });
                 }
                 values.push(value);

@@ -79,7 +79,7 @@ fn versions(current: u64, values: &[(u64, u64)], begin: u64, end: u64) -> Event 
 
 /// Returns a read of a secret whose versions equal their values.
 fn retained(current: u64, numbers: impl IntoIterator<Item = u64>, begin: u64, end: u64) -> Event {
-    let values: Vec<_> = numbers.into_iter().map(|it| (it, it)).collect();
+    let values: Vec<_> = numbers.into_iter().map(|value| (value, value)).collect();
     versions(current, &values, begin, end)
 }
 

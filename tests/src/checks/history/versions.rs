@@ -80,9 +80,11 @@ impl<'a> Secret<'a> {
         let mut unexplained = versions_by_value(key, calls, found);
         unexplained.remove(&1);
         let (mut requests, mut unseen_updates) = (BTreeMap::new(), 0);
-        for &(write, fate, span) in calls.writes.iter().filter(|it| it.1 != Fate::Refused) {
+        for &(write, fate, span) in calls.writes.iter().filter(|write| write.1 != Fate::Refused) {
             let step = match *write {
-                Write::Update { value, .. } => unexplained.remove(&value).map(|it| (UPDATE, it)),
+                Write::Update { value, .. } => {
+                    unexplained.remove(&value).map(|value| (UPDATE, value))
+                }
                 Write::Rollback { version, .. } => Some((ROLLBACK, version)),
                 _ => None,
             };
@@ -98,7 +100,11 @@ impl<'a> Secret<'a> {
         let reads = calls.reads.iter().filter_map(|(read, span)| match read {
             Read::Versions {
                 current, values, ..
-            } => Some((*current, values.iter().map(|it| it.0).collect(), *span)),
+            } => Some((
+                *current,
+                values.iter().map(|write| write.0).collect(),
+                *span,
+            )),
             _ => None,
         });
         Secret {
@@ -127,7 +133,7 @@ impl<'a> Secret<'a> {
             }
             let newest = versions.last().copied().unwrap_or_default();
             let required = created
-                .partition_point(|it| *it <= newest)
+                .partition_point(|at| *at <= newest)
                 .min(KEPT_VERSIONS);
             if versions.len() < required || !versions.contains(current) {
                 found.insert(Violation::Pruned { key: key(), newest });
@@ -137,7 +143,7 @@ impl<'a> Secret<'a> {
         // A pruned version never returns. Among reads with the same newest version, the shortest
         // comes first, so they must all be equal.
         for (&(newest, _, earlier), (.., later)) in listings.iter().zip(listings.iter().skip(1)) {
-            if later.range(..=newest).any(|it| !earlier.contains(it)) {
+            if later.range(..=newest).any(|at| !earlier.contains(at)) {
                 found.insert(Violation::Pruned { key: key(), newest });
             }
         }
@@ -165,7 +171,7 @@ impl<'a> Secret<'a> {
         records.filter_map(|(position, record)| {
             let action = [UPDATE, ROLLBACK]
                 .into_iter()
-                .find(|it| *it == record.action)?;
+                .find(|action| *action == record.action)?;
             Some((*position, (action, record.version)))
         })
     }
@@ -226,7 +232,7 @@ impl<'a> Secret<'a> {
                 running.pop();
             }
             let actions = [CREATE, UPDATE, ROLLBACK].into_iter();
-            let actions = actions.filter(|action| written.is_none_or(|it| it == *action));
+            let actions = actions.filter(|action| written.is_none_or(|other| other == *action));
             let matching = actions.filter_map(|action| steps.get(&(action, version)));
             let begun = matching.filter(|(_, earliest)| *earliest <= span.end);
             let positions: Vec<usize> = begun.map(|(position, _)| *position).collect();

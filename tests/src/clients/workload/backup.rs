@@ -32,18 +32,27 @@ pub(super) fn request() -> Result<Value> {
 pub(super) fn contents(shared: &Shared, file: &[u8]) -> Result<Vec<Read>> {
     let state = open(file)?;
     let mut reads = vec![
-        shared.listing(Kind::Secret, state.secrets().map(|it| secret_name(it))),
-        shared.listing(Kind::Network, state.networks().map(|it| network_name(it))),
-        shared.listing(Kind::User, state.users().map(|it| it.name.as_str())),
+        shared.listing(
+            Kind::Secret,
+            state.secrets().map(|secret| secret_name(secret)),
+        ),
+        shared.listing(
+            Kind::Network,
+            state.networks().map(|network| network_name(network)),
+        ),
+        shared.listing(Kind::User, state.users().map(|user| user.name.as_str())),
     ];
     let find = |name: &str| {
-        let secret = state.secrets().find(|it| secret_name(it) == name);
+        let secret = state.secrets().find(|secret| secret_name(secret) == name);
         secret.with_context(|| format!("secret {name} is missing"))
     };
     for (key, _) in &shared.registers {
         let secret = find(key)?;
-        let annotations = secret.spec.as_ref().and_then(|it| it.annotations.as_ref());
-        let value = annotations.and_then(|it| it.labels.get(VALUE));
+        let annotations = secret
+            .spec
+            .as_ref()
+            .and_then(|spec| spec.annotations.as_ref());
+        let value = annotations.and_then(|annotations| annotations.labels.get(VALUE));
         reads.push(Read::Register {
             key: key.clone(),
             version: version_of(secret.meta.as_ref()),
@@ -58,11 +67,15 @@ pub(super) fn contents(shared: &Shared, file: &[u8]) -> Result<Vec<Read>> {
         let value = data.and_then(|data| Workload::value_of(&data));
         let value = value.with_context(|| format!("secret {key} has the wrong data"))?;
         let mut values = vec![(current, value)];
-        let retained = secret.history.iter().flat_map(|it| &it.versions);
-        for number in retained.map(|it| it.number).filter(|it| *it != current) {
+        let retained = secret.history.iter().flat_map(|history| &history.versions);
+        for number in retained
+            .map(|version| version.number)
+            .filter(|version| *version != current)
+        {
             let mut earlier = snapshot.earlier_versions.iter();
-            let earlier = earlier.find(|it| it.object_id == secret.id && it.version == number);
-            let value = earlier.and_then(|it| Workload::value_of(&it.data));
+            let earlier =
+                earlier.find(|version| version.object_id == secret.id && version.version == number);
+            let value = earlier.and_then(|version| Workload::value_of(&version.data));
             let problem = || format!("version {number} of secret {key} has the wrong data");
             values.push((number, value.with_context(problem)?));
         }

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::{Role, Shared, VersionedSecret, backup, data_for};
 use crate::{
-    Engine, Random, ApiResponse,
+    ApiResponse, Engine, Random,
     history::{Event, Fate, Kind, Read, Write},
 };
 
@@ -116,7 +116,10 @@ impl<'a> Client<'a> {
         let mut connection = self.engine.connect()?;
         let (reply, span) = self.shared.timed(|| connection.call(method, path, body));
         let fate = fate(&reply);
-        let response = reply.as_ref().ok().and_then(|it| it.json().ok());
+        let response = reply
+            .as_ref()
+            .ok()
+            .and_then(|response| response.json().ok());
         let response = response.unwrap_or_default();
         if fate == Fate::Done {
             if let Write::Update { version, .. } = &mut write {
@@ -188,7 +191,7 @@ impl<'a> Client<'a> {
             let names = list.as_array()?.iter();
             let names = names.filter_map(|object| object.pointer(pointer)?.as_str());
             let is_complete =
-                kind != Kind::Network || names.clone().any(|it| it == PERMANENT_NETWORK);
+                kind != Kind::Network || names.clone().any(|name| name == PERMANENT_NETWORK);
             is_complete.then(|| self.shared.listing(kind, names))
         })?;
         match read {
@@ -229,7 +232,8 @@ impl<'a> Client<'a> {
         let path = format!("/waxseal/v1/secrets/{}/versions", secret.name);
         let (read, _) = self.read(&path, |response| {
             let versions = response["versions"].as_array()?.iter();
-            let values = versions.map(|it| it["version"].as_u64().zip(it["bytes"].as_u64()));
+            let values =
+                versions.map(|version| version["version"].as_u64().zip(version["bytes"].as_u64()));
             Some(Read::Versions {
                 key: secret.name.clone(),
                 current: response["version"].as_u64()?,
@@ -266,7 +270,10 @@ impl<'a> Client<'a> {
             bail!("the read has no versions");
         };
         let versions = values.iter().map(|(version, _)| *version);
-        let version = versions.filter(|it| *it < current).max().unwrap_or(0);
+        let version = versions
+            .filter(|version| *version < current)
+            .max()
+            .unwrap_or(0);
         if secret.last_rollback.fetch_max(version, Ordering::Relaxed) >= version {
             return Ok(());
         }
@@ -294,7 +301,7 @@ impl<'a> Client<'a> {
         let (response, span) = self.shared.timed(call);
         let contents = backup::contents(self.shared, &response?.expect(200)?.body);
         self.record(Event::Backup(
-            contents.map_err(|it| format!("{it:#}")),
+            contents.map_err(|error| format!("{error:#}")),
             span,
         ));
         self.change("/waxseal/v1/backup/stored", "backup.store")

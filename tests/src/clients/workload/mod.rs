@@ -255,7 +255,9 @@ impl Workload {
     /// Makes the clients much faster for a while, so that a fault interrupts many calls.
     pub fn burst(&self, duration: Duration) {
         *self.shared.burst_end.lock() = self.now() + duration;
-        self.threads.iter().for_each(|it| it.thread().unpark());
+        self.threads
+            .iter()
+            .for_each(|handle| handle.thread().unpark());
     }
 
     /// Returns the time since the start of the run.
@@ -318,7 +320,9 @@ impl Workload {
     /// Fails if a client panicked.
     pub fn stop(&mut self) -> Result<()> {
         self.shared.stop.store(true, Ordering::Relaxed);
-        self.threads.iter().for_each(|it| it.thread().unpark());
+        self.threads
+            .iter()
+            .for_each(|handle| handle.thread().unpark());
         for thread in self.threads.drain(..) {
             thread.join().map_err(|_| anyhow!("a client panicked"))?;
         }

@@ -143,15 +143,16 @@ async fn removed_node_ids(client: &Client, name: &str) -> Result<String, Failure
         let records = page
             .records
             .iter()
-            .filter(|it| it.details.get("node").is_some_and(|it| it == name));
-        ids.extend(records.filter_map(|it| it.details.get("node_id").map(text)));
+            .filter(|record| record.details.get("node").is_some_and(|node| node == name));
+        ids.extend(records.filter_map(|record| record.details.get("node_id").map(text)));
         before = page.before;
     }
     Ok(ids.join(","))
 }
 
 fn query(args: &Args) -> Result<String, Failure> {
-    let time = |flag, text: &Option<String>| text.as_ref().map(|it| rfc3339(flag, it)).transpose();
+    let time =
+        |flag, text: &Option<String>| text.as_ref().map(|text| rfc3339(flag, text)).transpose();
     let (since, until) = (time("since", &args.since)?, time("until", &args.until)?);
     let filters = [
         ("user", &args.user),

@@ -73,14 +73,18 @@ async fn show(
     let status: AuditStatus = client.get(ROUTE).await?;
     match args.format {
         Format::Json => output::json(&status),
-        Format::Table => (part(status).lines()).try_for_each(|it| output::line(output::shown(it))),
+        Format::Table => {
+            (part(status).lines()).try_for_each(|line| output::line(output::shown(line)))
+        }
     }
 }
 
 async fn export(client: &Client, args: ExportArgs) -> Result<(), Failure> {
     let after = args.after.as_deref().map(verify::last_checkpoint);
     let mut after = after.transpose()?;
-    let from = args.from.or(after.as_ref().map(|it| it.size));
+    let from = args
+        .from
+        .or(after.as_ref().map(|checkpoint| checkpoint.size));
     if let Some(from) = from {
         check_resumption(&client.get(ROUTE).await?, from, after.as_ref())?;
     }

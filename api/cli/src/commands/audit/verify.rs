@@ -49,7 +49,7 @@ pub(crate) fn run(args: &Args) -> Result<(), Failure> {
     let earlier = args.checkpoint.as_deref();
     let earlier = earlier.map(|path| read_earlier(path, &key, args.checkpoint_key.as_deref()));
     let earlier = earlier.transpose()?;
-    let earlier_size = earlier.as_ref().map(|it| it.size);
+    let earlier_size = earlier.as_ref().map(|checkpoint| checkpoint.size);
     let origin = key.origin().to_owned();
     let source: Box<dyn Read> = if args.file == Path::new("-") {
         Box::new(io::stdin())

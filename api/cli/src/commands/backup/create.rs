@@ -66,7 +66,7 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
         client.managers().await?;
         let path = timestamped_path(&args.file)?;
         let old = remove_old(&args.file, &path, keep, true)?;
-        let removals = old.iter().map(|it| format!("remove {}", it.display()));
+        let removals = old.iter().map(|path| format!("remove {}", path.display()));
         let write = [format!("write {}", path.display())];
         return dry_run::would(args.format, write.into_iter().chain(removals));
     }
@@ -92,7 +92,7 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
     let (headers, mut response) = client.post_for_stream("/waxseal/v1/backup", &body).await?;
     let version = headers
         .get("waxseal-state-version")
-        .and_then(|it| it.to_str().ok()?.parse().ok());
+        .and_then(|value| value.to_str().ok()?.parse().ok());
     let Some((path, mut new)) = new else {
         while let Some(part) = next_body_chunk(&mut response, "the backup").await? {
             output::raw(&part)?;
@@ -175,7 +175,8 @@ fn remove_old(
 
 /// Records in the cluster that the backup was stored. The backup is valid even if this fails.
 async fn record_backup_stored(client: &Client, state_version: Option<u64>) {
-    let query = state_version.map_or_else(String::new, |it| format!("?state_version={it}"));
+    let query =
+        state_version.map_or_else(String::new, |version| format!("?state_version={version}"));
     if let Err(error) = client
         .post_empty(&format!("/waxseal/v1/backup/stored{query}"))
         .await

@@ -152,7 +152,7 @@ mod tests {
             "swarm leave",
             "new backup",
         ];
-        let order = order.map(|text| steps.iter().position(|it| it.contains(text)).unwrap());
+        let order = order.map(|text| steps.iter().position(|step| step.contains(text)).unwrap());
         assert!(order.is_sorted(), "{steps:#?}");
     }
 

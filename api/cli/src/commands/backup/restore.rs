@@ -49,7 +49,7 @@ const MAX_QUEUED_CHUNKS: usize = 4;
 #[command(
     after_help = "Example: waxseal backup restore --identity key.txt waxseal-20260301T020000Z.backup"
 )]
-#[command(mut_arg("timeout", |it| it.help(unsaved::TIMEOUT_HELP)))]
+#[command(mut_arg("timeout", |arg| arg.help(unsaved::TIMEOUT_HELP)))]
 pub(crate) struct Args {
     #[command(flatten)]
     open: OpenFlags,
@@ -100,7 +100,8 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
     // Deliver the new unlock key before anything else can fail.
     let print = async |result: &mut Value| print_result(client, &response, result).await;
     let printed = delivery::report(client, args.format, print).await;
-    printed.map_err(|it| it.hint("the cluster is restored, so don't restore it again"))?;
+    printed
+        .map_err(|failure| failure.hint("the cluster is restored, so don't restore it again"))?;
     let steps = async {
         next_steps::print(client, &response, approves_later).await?;
         if response.waiting == 0 || approves_later {
@@ -128,7 +129,7 @@ async fn print_result(
         output::line("")?;
     }
     let from = (restored.backup_at.as_deref())
-        .and_then(|it| OffsetDateTime::parse(it, &Rfc3339).ok())
+        .and_then(|at| OffsetDateTime::parse(at, &Rfc3339).ok())
         .map_or("an unknown time".to_owned(), output::format_timestamp);
     output::line(format!(
         "Restored the cluster to its state at {from}.\nThis node ({}) is its only manager.",

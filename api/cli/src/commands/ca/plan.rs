@@ -52,7 +52,9 @@ async fn fetch(client: &Client, body: &RotateRequest) -> Result<RotationPlan, Fa
         Err(error) if error.is_unsupported() && body.cert.is_empty() => Ok(RotationPlan::default()),
         Err(error) => Err(error.into()),
         Ok(plan) => Ok(RotationPlan {
-            error: plan.error.map(|it| without_rpc_prefix(&it).to_owned()),
+            error: plan
+                .error
+                .map(|error| without_rpc_prefix(&error).to_owned()),
             ..plan
         }),
     }

@@ -10,7 +10,7 @@ use crate::{
 };
 
 #[derive(Debug, clap::Args)]
-#[command(mut_arg("timeout", |it| it.default_value("1m")))]
+#[command(mut_arg("timeout", |arg| arg.default_value("1m")))]
 pub(crate) struct Args {
     /// ID or hostname of the engine's node, as shown by `waxseal node ls`
     #[arg(value_name = "NODE")]

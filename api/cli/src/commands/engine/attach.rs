@@ -34,9 +34,9 @@ pub(crate) struct Args {
 
 #[derive(Debug, clap::Args)]
 #[command(
-    mut_arg("detach", |it| it.help("Don't wait for the engine to respond through the daemon")),
-    mut_arg("timeout", |it| {
-        it.help("Roll back if the engine doesn't respond within this time")
+    mut_arg("detach", |arg| arg.help("Don't wait for the engine to respond through the daemon")),
+    mut_arg("timeout", |arg| {
+        arg.help("Roll back if the engine doesn't respond within this time")
             .default_value("30s")
     })
 )]

@@ -57,7 +57,7 @@ pub(crate) enum Command {
 }
 
 #[derive(Debug, clap::Args)]
-#[command(mut_arg("timeout", |it| it.default_value("2m")))]
+#[command(mut_arg("timeout", |arg| arg.default_value("2m")))]
 pub(crate) struct RenewArgs {
     #[command(flatten)]
     wait: WaitFlags,
@@ -225,7 +225,7 @@ async fn follow_renewal(
         let stopping = tasks.iter().filter(|it| it.state == Stopping).count();
         // A task that isn't assigned yet gets a new certificate when it starts.
         *placed = tasks;
-        placed.retain(|it| !it.node_id.is_empty() && it.state != Stopping);
+        placed.retain(|identity| !identity.node_id.is_empty() && identity.state != Stopping);
         let (done, pending): (Vec<_>, Vec<_>) = placed
             .iter()
             .cloned()

@@ -95,7 +95,7 @@ fn replace_public_file(path: &Path, content: &str) -> io::Result<()> {
     let directory = path.parent().unwrap_or(Path::new("."));
     let missing = directory
         .ancestors()
-        .take_while(|it| !it.exists() && it.file_name().is_some());
+        .take_while(|path| !path.exists() && path.file_name().is_some());
     for new in missing.collect::<Vec<_>>().into_iter().rev() {
         DirBuilder::new().mode(0o755).create(new)?;
         // The web server must be able to read the files, whatever the umask is.

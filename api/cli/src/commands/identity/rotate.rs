@@ -25,7 +25,7 @@ const FOLLOW: &str = "run `waxseal identity status` to follow its progress";
 const REPUBLISH: &str = "if you publish the token keys, run `waxseal identity oidc DIR` again";
 
 #[derive(Debug, clap::Args)]
-#[command(mut_arg("timeout", |it| it.default_value("2m")))]
+#[command(mut_arg("timeout", |arg| arg.default_value("2m")))]
 pub(crate) struct RootArgs {
     /// Use your own self-signed root instead of a generated one
     #[arg(long, value_name = "FILE", requires = "key")]

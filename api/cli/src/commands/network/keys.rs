@@ -21,8 +21,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(300);
 
 #[derive(Debug, clap::Args)]
-#[command(mut_arg("timeout", |it| {
-    it.help("Maximum time to wait for the engines; the rotation continues [default: 5m]")
+#[command(mut_arg("timeout", |arg| {
+    arg.help("Maximum time to wait for the engines; the rotation continues [default: 5m]")
 }))]
 pub(crate) struct RotateArgs {
     /// Replace only the oldest of the three keys, and don't wait for the engines to confirm

@@ -40,7 +40,7 @@ pub(super) fn run(Args { pid, path, file }: &Args) -> Result<(), Failure> {
     }
     require_root()?;
     let process = RunningProcess::open(*pid).map_err(|_| ChangeError::Ended);
-    let data = process.and_then(|it| read_file(&it, path));
+    let data = process.and_then(|process| read_file(&process, path));
     let data = data.map_err(|error| match error {
         ChangeError::Ended => Failure::refused(format!("process {pid} isn't running on this host"))
             .hint(

@@ -59,7 +59,7 @@ pub(super) fn kind(is_config: bool) -> Kind {
 
 pub(super) async fn run(client: &Client, Args { file }: &Args) -> Result<(), Failure> {
     let is_piped = file.as_os_str() == "-";
-    let stdout = fstat(io::stdout().as_fd()).map(|it| FileType::from_raw_mode(it.st_mode));
+    let stdout = fstat(io::stdout().as_fd()).map(|stat| FileType::from_raw_mode(stat.st_mode));
     if is_piped && !matches!(stdout, Ok(FileType::Fifo | FileType::Socket)) {
         return Err(Failure::usage("standard output isn't a pipe")
             .hint("specify the name of a new file, so that only you can read the values"));
@@ -69,7 +69,7 @@ pub(super) async fn run(client: &Client, Args { file }: &Args) -> Result<(), Fai
     let mut is_complete = !listed.is_partial;
     let mut values: Vec<Exported> = Vec::new();
     // A task has only a template's output, which can't replace the template.
-    for file in listed.files.iter().filter(|it| !it.is_template) {
+    for file in listed.files.iter().filter(|file| !file.is_template) {
         match read(file) {
             Ok(data) => add(&mut values, file, data),
             Err(problem) => {
@@ -96,9 +96,10 @@ pub(super) async fn run(client: &Client, Args { file }: &Args) -> Result<(), Fai
 }
 
 fn add(values: &mut Vec<Exported>, file: &TaskFile, data: Base64) {
-    let same = values.iter_mut().find(|it| {
-        (&it.object_id, it.version, it.check) == (&file.object_id, file.version, file.check)
-            && it.data == data
+    let same = values.iter_mut().find(|exported| {
+        (&exported.object_id, exported.version, exported.check)
+            == (&file.object_id, file.version, file.check)
+            && exported.data == data
     });
     match same {
         Some(same) => _ = same.tasks.insert(file.task.clone()),

@@ -88,7 +88,7 @@ impl Save<'_> {
 }
 
 pub(super) async fn run(client: &Client, args: &Args) -> Result<(), Failure> {
-    let exports: Result<Vec<_>, _> = args.files.iter().map(|it| read(it)).collect();
+    let exports: Result<Vec<_>, _> = args.files.iter().map(|path| read(path)).collect();
     let exports = exports?;
     let (waiting, tasks) = (client.returns().await?, client.restored_tasks().await?);
     let mut plan = Plan::default();
@@ -99,7 +99,7 @@ pub(super) async fn run(client: &Client, args: &Args) -> Result<(), Failure> {
     plan.add_newer(&exports, &tasks, &args.preferred);
     for save in std::mem::take(&mut plan.saves) {
         let (name, mut has_changed) = (&save.exported.name, false);
-        if !args.unlisted.contains(name) && save.awaited.is_none_or(|it| it.exists) {
+        if !args.unlisted.contains(name) && save.awaited.is_none_or(|value| value.exists) {
             let found = secret::versions::read(client, kind(save.exported.is_config), name).await?;
             has_changed = found["changed_since_recovery"] == true;
         }
@@ -112,14 +112,14 @@ pub(super) async fn run(client: &Client, args: &Args) -> Result<(), Failure> {
         let saves = plan
             .saves
             .iter()
-            .map(|it| format!("save {}", it.describe()));
+            .map(|save| format!("save {}", save.describe()));
         let approval = "approve each of these nodes once all of its values are saved".to_owned();
         return dry_run::would(Format::Table, saves.chain([approval]));
     }
     let mut created = BTreeSet::new();
     for save in &plan.saves {
-        let missing =
-            (save.awaited).filter(|it| !it.exists && created.insert((it.is_config, &it.name)));
+        let missing = (save.awaited)
+            .filter(|value| !value.exists && created.insert((value.is_config, &value.name)));
         match missing {
             Some(value) => create(client, value, &save.exported.data).await?,
             None => update(client, save).await?,
@@ -138,7 +138,7 @@ pub(super) async fn run(client: &Client, args: &Args) -> Result<(), Failure> {
                 .hint("keep the files, and follow the steps above"),
         );
     }
-    if !plan.saves.is_empty() && args.files.iter().any(|it| it != Path::new("-")) {
+    if !plan.saves.is_empty() && args.files.iter().any(|path| path != Path::new("-")) {
         output::note("create a backup, and then delete every copy of the unencrypted files");
     }
     Ok(())
@@ -209,7 +209,7 @@ impl<'a> Plan<'a> {
 
     /// Keeps a node that returns late from overwriting data that has changed since the recovery.
     fn add_unless_superseded(&mut self, save: Save<'a>, has_changed: bool, preferred: &[String]) {
-        if has_changed && !preferred.iter().any(|it| it == save.task) {
+        if has_changed && !preferred.iter().any(|task| task == save.task) {
             self.problems.push(format!(
                 "skipped {}, because it has already changed since the recovery; to replace the \
                  current version, add --prefer {}",
@@ -223,11 +223,11 @@ impl<'a> Plan<'a> {
 
     /// Adds a secret or config whose task has exited, or whose node can't rejoin.
     fn add_unlisted(&mut self, exports: &'a [Export], name: &str) {
-        let values = exports.iter().flat_map(|it| &it.values);
+        let values = exports.iter().flat_map(|export| &export.values);
         let newest = values
-            .filter(|it| it.name == name)
-            .max_by_key(|it| it.version);
-        match newest.and_then(|it| Some((it, it.tasks.first()?))) {
+            .filter(|exported| exported.name == name)
+            .max_by_key(|exported| exported.version);
+        match newest.and_then(|exported| Some((exported, exported.tasks.first()?))) {
             Some((exported, task)) => self.saves.push(Save {
                 exported,
                 task,
@@ -254,7 +254,8 @@ impl<'a> Plan<'a> {
             objects.entry(key).or_default().push(task);
         }
         for ((is_config, name), mut tasks) in objects {
-            let is_object = |it: &&Exported| (it.is_config, &it.name) == (is_config, name);
+            let is_object =
+                |exported: &&Exported| (exported.is_config, &exported.name) == (is_config, name);
             // An export from before the node's check may be older than the task's file.
             let find = |task: &RestoredTask| {
                 let export = exports.iter().filter(|it| it.node_id == task.node_id);
@@ -264,21 +265,22 @@ impl<'a> Plan<'a> {
                 })
             };
             let is_exported =
-                |task: &&RestoredTask| exports.iter().any(|it| it.node_id == task.node_id);
-            if !tasks.iter().filter(|it| it.checked).any(is_exported) {
+                |task: &&RestoredTask| exports.iter().any(|export| export.node_id == task.node_id);
+            if !tasks.iter().filter(|task| task.checked).any(is_exported) {
                 continue;
             }
-            let awaited = self.saves.iter().map(|it| it.exported).rfind(is_object);
+            let awaited = self.saves.iter().map(|save| save.exported).rfind(is_object);
             let mut expected = awaited.or(find(tasks[0]));
             if let Some(task) = tasks
                 .iter()
                 .copied()
-                .find(|it| preferred.contains(&it.name))
+                .find(|task| preferred.contains(&task.name))
             {
                 (tasks, expected) = (vec![task], find(task));
             }
             let differs = |task: &&&RestoredTask| {
-                find(task).is_none_or(|it| expected.is_none_or(|other| other.data != it.data))
+                find(task)
+                    .is_none_or(|exported| expected.is_none_or(|other| other.data != exported.data))
             };
             if let Some(task) = tasks.iter().find(differs) {
                 let reason = match find(task) {
@@ -315,7 +317,7 @@ impl<'a> Plan<'a> {
         };
         let mut values = node.unsaved_values.iter();
         !node.has_unlisted_values
-            && values.all(|it| it.is_saved || !it.is_verifiable && is_imported(it))
+            && values.all(|value| value.is_saved || !value.is_verifiable && is_imported(value))
     }
 }
 
@@ -329,7 +331,7 @@ async fn release_nodes(
     let is_outdated = unsaved::warn_not_current(&returns);
     let mut has_waiting = false;
     for node in std::mem::take(&mut returns.nodes) {
-        if !exports.iter().any(|it| it.node_id == node.node_id) {
+        if !exports.iter().any(|export| export.node_id == node.node_id) {
             returns.nodes.push(node);
         } else if node.restored || node.waiting.as_ref().is_some_and(|it| !it.approved) {
             output::note(format!(
@@ -455,7 +457,7 @@ mod tests {
     /// Returns the tasks whose data is saved, and the number of problems.
     fn outcome<'a>(plan: &Plan<'a>) -> (Vec<&'a str>, usize) {
         (
-            plan.saves.iter().map(|it| it.task).collect(),
+            plan.saves.iter().map(|save| save.task).collect(),
             plan.problems.len(),
         )
     }

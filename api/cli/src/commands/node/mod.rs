@@ -201,8 +201,8 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<(), Failure
 
 async fn list(client: &Client, args: ListArgs) -> Result<(), Failure> {
     // The daemon ignores case and empty values.
-    let given = args.filters.iter().filter(|it| !it.ends_with('='));
-    let given: Vec<_> = given.map(|it| it.to_lowercase()).collect();
+    let given = args.filters.iter().filter(|filter| !filter.ends_with('='));
+    let given: Vec<_> = given.map(|filter| filter.to_lowercase()).collect();
     check_filter(&given, "role", "manager worker")?;
     check_filter(&given, "membership", "accepted pending")?;
     let request = client.nodes().query(&filter_query(&args.filters)?);
@@ -410,7 +410,7 @@ async fn preview_roles(
     format: Format,
 ) -> Result<(), Failure> {
     let mut managers = client.nodes().await?;
-    managers.retain(|it| it.spec.role == NodeRole::Manager);
+    managers.retain(|node| node.spec.role == NodeRole::Manager);
     let mut actions = Vec::new();
     for name in names {
         let node = read(client, name).await?;
@@ -419,13 +419,13 @@ async fn preview_roles(
         } else if role == NodeRole::Manager {
             format!("promote {name}")
         } else {
-            managers.retain(|it| it.id != node.id);
+            managers.retain(|other| other.id != node.id);
             if managers.is_empty() {
                 let failure = Failure::refused(format!("{name} is the last manager"));
                 return Err(failure.hint("promote another node first with `waxseal node promote`"));
             }
-            if dry_run::loses_quorum(client, dry_run::Loss::Removed, |it| {
-                managers.iter().all(|kept| kept.id != it.node_id)
+            if dry_run::loses_quorum(client, dry_run::Loss::Removed, |manager| {
+                managers.iter().all(|kept| kept.id != manager.node_id)
             })
             .await?
             {
@@ -445,8 +445,8 @@ async fn change_roles(client: &Client, nodes: &[String], role: NodeRole) -> Resu
     if role == NodeRole::Worker && nodes.len() > 1 {
         // This node goes last, because a worker can't demote the others.
         let own = read(client, "self").await?;
-        nodes.sort_by_key(|it| {
-            *it == "self" || **it == own.description.hostname || own.id.starts_with(*it)
+        nodes.sort_by_key(|id| {
+            *id == "self" || **id == own.description.hostname || own.id.starts_with(*id)
         });
     }
     for wanted in nodes {

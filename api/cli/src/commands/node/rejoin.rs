@@ -26,7 +26,7 @@ Example: waxseal node rejoin --token-file join-token 10.0.0.1:2377
 
 The worker keeps its ID and its containers. To get the token, run
 `waxseal swarm join-token -q worker` on a manager of the recovered cluster.")]
-#[command(mut_arg("token", |it| it.help(
+#[command(mut_arg("token", |arg| arg.help(
     "Join token of the recovered cluster; use --token-file to hide the token from other users on \
      this host"
 )))]

@@ -26,8 +26,8 @@ const MAX_SENDING_TIME: Duration = Duration::from_secs(1);
 /// Arguments of `waxseal node renew`.
 #[derive(Debug, clap::Args)]
 // Unlike other commands, this one has always accepted --timeout together with --detach.
-#[command(mut_arg("timeout", |it| {
-    it.help("Maximum time to wait for each node")
+#[command(mut_arg("timeout", |arg| {
+    arg.help("Maximum time to wait for each node")
         .default_value("1m")
         .conflicts_with(clap::builder::Resettable::<clap::Id>::Reset)
 }))]

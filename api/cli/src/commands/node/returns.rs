@@ -29,7 +29,7 @@ pub(crate) struct ListArgs {
 }
 
 #[derive(Debug, clap::Args)]
-#[command(mut_arg("timeout", |it| it.help(unsaved::TIMEOUT_HELP)))]
+#[command(mut_arg("timeout", |arg| arg.help(unsaved::TIMEOUT_HELP)))]
 pub(crate) struct ApproveArgs {
     /// Approve only if the node's key has this SHA-256 digest or digest prefix; required if the
     /// cluster can't verify the key
@@ -71,7 +71,9 @@ fn waiting_text(waiting: &Waiting) -> String {
 }
 
 fn has_unverified_key(node: &ReturningNode) -> bool {
-    node.waiting.as_ref().is_some_and(|it| it.is_unverified)
+    node.waiting
+        .as_ref()
+        .is_some_and(|waiting| waiting.is_unverified)
 }
 
 fn clone_text(clone: &PossibleClone) -> String {
@@ -183,7 +185,7 @@ pub(super) async fn approve(client: &Client, args: ApproveArgs) -> Result<(), Fa
             .as_str()
             .filter(|_| args.node.is_some());
         let waited = unsaved::wait(client, node_id, args.wait.timeout).await;
-        result["nodes_with_unsaved_values"] = json!(waited.as_ref().map(|it| &it.nodes));
+        result["nodes_with_unsaved_values"] = json!(waited.as_ref().map(|returns| &returns.nodes));
         unsaved::check(waited.as_ref())?;
         result["restored_tasks"] = json!(restored::report(client, args.wait.timeout).await?);
         Ok(())
@@ -196,13 +198,13 @@ async fn preview_approval(client: &Client, args: &ApproveArgs) -> Result<(), Fai
     let mut returns = client.returns().await?;
     if let Some(name) = &args.node {
         let found = client.node(name).await?;
-        returns.nodes.retain(|it| {
-            let is_waiting = it.waiting.is_some() || it.restored || it.is_blocked();
-            is_waiting && found.id == it.node_id
+        returns.nodes.retain(|node| {
+            let is_waiting = node.waiting.is_some() || node.restored || node.is_blocked();
+            is_waiting && found.id == node.node_id
         });
     } else {
-        returns.nodes.retain(|it| {
-            (it.restored || it.is_blocked() && it.is_saved()) && !has_unverified_key(it)
+        returns.nodes.retain(|node| {
+            (node.restored || node.is_blocked() && node.is_saved()) && !has_unverified_key(node)
         });
     }
     unsaved::warn_unreported(&returns);
@@ -216,14 +218,14 @@ async fn preview_approval(client: &Client, args: &ApproveArgs) -> Result<(), Fai
         let lost = node
             .unsaved_values
             .iter()
-            .filter(|it| args.discard_unsaved && !it.is_saved);
-        actions.extend(lost.map(|it| {
+            .filter(|value| args.discard_unsaved && !value.is_saved);
+        actions.extend(lost.map(|value| {
             format!(
                 "discard version {} of {} {} (used by task {})",
-                it.version,
-                unsaved::kind(it),
-                it.name,
-                it.task
+                value.version,
+                unsaved::kind(value),
+                value.name,
+                value.task
             )
         }));
     }

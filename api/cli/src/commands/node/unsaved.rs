@@ -69,12 +69,12 @@ pub(crate) fn warn_unreported(returns: &Returns) -> bool {
 /// there are any.
 pub(super) fn warn_not_current(returns: &Returns) -> bool {
     let mut values: Vec<_> = (returns.nodes.iter())
-        .flat_map(|it| &it.unsaved_values)
+        .flat_map(|node| &node.unsaved_values)
         .collect();
-    values.sort_by_key(|it| it.version);
+    values.sort_by_key(|value| value.version);
     let newest = values
         .into_iter()
-        .map(|it| ((kind(it), word(&it.name)), it));
+        .map(|value| ((kind(value), word(&value.name)), value));
     let mut has_warned = false;
     for ((kind, name), value) in newest.collect::<BTreeMap<_, _>>() {
         if let Some(version) = value.earlier_version {
@@ -100,9 +100,10 @@ pub(crate) async fn confirm_approval(
     let mut returns = client.returns().await?;
     // Check all nodes, because the current version may be another node's newer value.
     let is_outdated = warn_not_current(&returns);
-    if let Some(node) = node.filter(|_| returns.nodes.iter().any(|it| it.cannot_report_values)) {
+    if let Some(node) = node.filter(|_| returns.nodes.iter().any(|node| node.cannot_report_values))
+    {
         let found = client.node(node).await?;
-        returns.nodes.retain(|it| found.id == it.node_id);
+        returns.nodes.retain(|node| found.id == node.node_id);
     }
     if (warn_unreported(&returns) || is_outdated) && io::stdin().is_terminal() {
         input::confirm("Approve now?", is_confirmed).map_err(|_| {
@@ -122,14 +123,14 @@ pub(crate) async fn wait(
     node_id: Option<&str>,
     timeout: Option<Duration>,
 ) -> Option<Returns> {
-    let is_selected = |id: &String| node_id.is_none_or(|it| it == id);
+    let is_selected = |id: &String| node_id.is_none_or(|other| other == id);
     let wait = Wait::new("the nodes", timeout.or(Some(RECONNECT_TIMEOUT)))
         .hint("the nodes keep reconnecting; run `waxseal node returns` to check them");
     let waited = wait.until(async |wait| {
         let mut returns = client.returns().await?;
         returns
             .nodes
-            .retain(|it| is_selected(&it.node_id) && it.is_blocked());
+            .retain(|node| is_selected(&node.node_id) && node.is_blocked());
         // Each connection attempt rechecks the node's values, so keep waiting in case their tasks
         // are gone.
         let is_over = if returns.nodes.is_empty() {
@@ -171,7 +172,7 @@ pub(crate) fn check(waited: Option<&Returns>) -> Result<(), Failure> {
 pub(super) fn missing(returns: &Returns) -> Vec<(&ReturningNode, &UnsavedValue)> {
     let mut values = BTreeMap::new();
     for node in &returns.nodes {
-        for it in node.unsaved_values.iter().filter(|it| !it.is_saved) {
+        for it in node.unsaved_values.iter().filter(|value| !value.is_saved) {
             // A version number can have different data if a secret was removed and created again.
             let key = (kind(it), &it.name, it.version, &it.object_id);
             let listed = values.entry(key).or_insert((node, it));
@@ -209,13 +210,14 @@ pub(super) fn explain(returns: &Returns) -> Result<(), Failure> {
     for (node, value) in &values {
         output::line(describe(&shown(&node.hostname), value))?;
     }
-    let can_export = |it: &UnsavedValue| !(it.is_saved || it.is_gone || it.is_template);
-    let exporting = (returns.nodes.iter()).filter(|it| it.unsaved_values.iter().any(can_export));
-    let hosts: BTreeSet<_> = exporting.map(|it| &*it.hostname).collect();
+    let can_export = |value: &UnsavedValue| !(value.is_saved || value.is_gone || value.is_template);
+    let exporting =
+        (returns.nodes.iter()).filter(|node| node.unsaved_values.iter().any(can_export));
+    let hosts: BTreeSet<_> = exporting.map(|node| &*node.hostname).collect();
     if !hosts.is_empty() {
         output::line(transfer_steps(&hosts))?;
     }
-    for node in returns.nodes.iter().filter(|it| it.is_blocked()) {
+    for node in returns.nodes.iter().filter(|node| node.is_blocked()) {
         let (host, id) = (shown(&node.hostname), shell_word(&node.node_id));
         let discard = format!("\n\n    waxseal node approve --discard-unsaved {id}");
         output::line(if node.has_unlisted_values {
@@ -229,7 +231,7 @@ pub(super) fn explain(returns: &Returns) -> Result<(), Failure> {
                 "\nThe managers have all of the values on {host}. To let it rejoin, run:\n\n    \
                  waxseal node approve {id}"
             )
-        } else if node.unsaved_values.iter().all(|it| it.is_verifiable) {
+        } else if node.unsaved_values.iter().all(|value| value.is_verifiable) {
             format!("\nTo let {host} rejoin and lose its unsaved values, run:{discard}")
         } else {
             format!(

@@ -95,7 +95,7 @@ async fn refresh(
         for mut outcome in outcomes {
             let earlier = postponed.remove(&outcome.id);
             if outcome.outcome == SyncOutcome::Unchanged
-                && earlier.is_some_and(|it| it.outcome == SyncOutcome::Updated)
+                && earlier.is_some_and(|outcome| outcome.outcome == SyncOutcome::Updated)
             {
                 outcome.outcome = SyncOutcome::Updated;
             }
@@ -148,8 +148,9 @@ async fn refresh(
 /// Returns the IDs of the secrets from one source or all sources, ordered by reference.
 async fn select(client: &Client, source: Option<&str>) -> Result<Vec<String>, Failure> {
     let mut secrets = client.secret_origins().await?.secrets;
-    secrets
-        .retain(|it| it.driver != origin::GENERATE && source.is_none_or(|name| it.driver == name));
+    secrets.retain(|origin| {
+        origin.driver != origin::GENERATE && source.is_none_or(|name| origin.driver == name)
+    });
     secrets.sort_by(|a, b| (&a.driver, &a.reference).cmp(&(&b.driver, &b.reference)));
     if secrets.is_empty() {
         if let Some(name) = source {
@@ -167,7 +168,7 @@ async fn select(client: &Client, source: Option<&str>) -> Result<Vec<String>, Fa
 fn is_listed(arguments: &[String], secret: &SecretOutcome) -> bool {
     arguments
         .iter()
-        .any(|it| it.eq_ignore_ascii_case(&secret.name) || secret.id.starts_with(it.as_str()))
+        .any(|name| name.eq_ignore_ascii_case(&secret.name) || secret.id.starts_with(name.as_str()))
 }
 
 fn describe(secret: &SecretOutcome) -> String {

@@ -66,7 +66,7 @@ pub(super) async fn purge(
         let is_retained = origins
             .retained
             .iter()
-            .any(|it| it.name.eq_ignore_ascii_case(name));
+            .any(|value| value.name.eq_ignore_ascii_case(name));
         if retained_only && !is_retained {
             return Err(Failure::refused(format!("retained value {name} not found")));
         }
@@ -75,7 +75,7 @@ pub(super) async fn purge(
             if retained_only
                 || !secrets
                     .iter()
-                    .any(|it| it.spec.name.eq_ignore_ascii_case(name))
+                    .any(|summary| summary.spec.name.eq_ignore_ascii_case(name))
             {
                 return Ok(());
             }
@@ -121,7 +121,7 @@ async fn check_unused(client: &Client, kind: Kind, name: &str) -> Result<(), Fai
         })
     };
     let users = services.iter().filter(uses_it);
-    let users: Vec<&str> = users.map(|it| it.spec.name.as_str()).collect();
+    let users: Vec<&str> = users.map(|service| service.spec.name.as_str()).collect();
     if users.is_empty() {
         return Ok(());
     }

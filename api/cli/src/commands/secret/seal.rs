@@ -208,7 +208,7 @@ async fn preview(client: &Client, args: &KeyArgs) -> Result<(), Failure> {
     parse_key(key)?;
     let (key, keys) = (key.trim(), client.secret_keys().await?);
     let mut keys = keys.sealing_keys.iter();
-    match keys.position(|it| it.public_key.eq_ignore_ascii_case(key)) {
+    match keys.position(|sealing_key| sealing_key.public_key.eq_ignore_ascii_case(key)) {
         None => Err(Failure::refused("the cluster doesn't have this key")
             .hint("run `waxseal secret seal-key --all` to list the keys")),
         Some(0) => Err(Failure::refused("the current key can't be removed")

@@ -115,7 +115,7 @@ pub(crate) struct PruneArgs {
 }
 
 #[derive(Debug, clap::Args)]
-#[command(mut_arg("quiet", |it| it.help("Print only the version numbers or task IDs")))]
+#[command(mut_arg("quiet", |arg| arg.help("Print only the version numbers or task IDs")))]
 pub(crate) struct ShowArgs {
     /// Name or ID
     name: String,
@@ -228,7 +228,7 @@ pub(crate) async fn prune(client: &Client, kind: Kind, args: PruneArgs) -> Resul
         let deleted: Vec<u64> = versions
             .iter()
             .filter(is_gone)
-            .map(|it| it.version)
+            .map(|version| version.version)
             .collect();
         output::note(match deleted.len() {
             0 => format!("{}: deleted no versions", shown(&name)),
@@ -240,7 +240,8 @@ pub(crate) async fn prune(client: &Client, kind: Kind, args: PruneArgs) -> Resul
             ),
         });
         let held = left.versions.iter();
-        let held = numbers(held.filter(|it| it.version != left.version && it.tasks > 0));
+        let held =
+            numbers(held.filter(|version| version.version != left.version && version.tasks > 0));
         if left.versions.len() > keep && held.is_empty() {
             output::note(format!(
                 "{}: kept versions that are still needed ({}); if `waxseal node returns` lists a \
@@ -263,7 +264,8 @@ pub(crate) async fn prune(client: &Client, kind: Kind, args: PruneArgs) -> Resul
 /// The managers keep the best rollback targets, which the API doesn't rank. So this lists the
 /// versions that they choose from.
 fn prune_preview(found: &Versions, keep: usize) -> String {
-    let is_unused = |it: &&StoredVersion| it.version != found.version && it.tasks == 0;
+    let is_unused =
+        |version: &&StoredVersion| version.version != found.version && version.tasks == 0;
     let unused = found.versions.iter().filter(is_unused);
     let surplus = found.versions.len().saturating_sub(keep);
     match surplus.min(unused.clone().count()) {
@@ -277,7 +279,9 @@ fn prune_preview(found: &Versions, keep: usize) -> String {
 }
 
 fn numbers<'a>(versions: impl Iterator<Item = &'a StoredVersion>) -> String {
-    let numbers: Vec<String> = versions.map(|it| it.version.to_string()).collect();
+    let numbers: Vec<String> = versions
+        .map(|version| version.version.to_string())
+        .collect();
     numbers.join(", ")
 }
 
@@ -314,7 +318,9 @@ pub(crate) async fn history(client: &Client, kind: Kind, args: ShowArgs) -> Resu
     let versions = args
         .shown
         .print_or_decode(list, |list: &Vec<StoredVersion>| {
-            list.iter().map(|it| it.version.to_string()).collect()
+            list.iter()
+                .map(|version| version.version.to_string())
+                .collect()
         });
     let Some(versions) = versions? else {
         return Ok(());
@@ -345,7 +351,7 @@ pub(crate) async fn tasks(client: &Client, kind: Kind, args: ShowArgs) -> Result
     let mut raw = read(client, kind, &args.name).await?;
     let list = output::by_name(raw["tasks"].take(), "/name");
     let tasks = args.shown.print_or_decode(list, |list: &Vec<TaskVersion>| {
-        list.iter().map(|it| it.id.clone()).collect()
+        list.iter().map(|version| version.id.clone()).collect()
     });
     let Some(tasks) = tasks? else {
         return Ok(());
@@ -397,7 +403,9 @@ impl WaitArgs {
         rollout: RolloutArgs,
     ) -> Result<(), Failure> {
         self.format.print(&current, || {
-            let line = |it: &CurrentVersion| format!("{}: version {}", shown(&it.name), it.version);
+            let line = |version: &CurrentVersion| {
+                format!("{}: version {}", shown(&version.name), version.version)
+            };
             current.iter().map(line).try_for_each(output::line)
         })?;
         let format = self.format;
@@ -421,7 +429,7 @@ impl WaitArgs {
             let found = read(client, kind, &object.id)
                 .await
                 .and_then(decode_response::<Versions>);
-            wait::report_skipped(found.iter().flat_map(|it| &it.skipped));
+            wait::report_skipped(found.iter().flat_map(|versions| &versions.skipped));
         }
         Ok(())
     }

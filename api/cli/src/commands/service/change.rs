@@ -152,7 +152,7 @@ fn requested(mut before: ServiceSpec, after: &ServiceSpec, args: &Args) -> Reque
         requested.pin(&["Mode"]);
     }
     for label in args.label_add.iter().chain(&args.label_rm) {
-        requested.pin(&["Labels", label.split_once('=').map_or(label, |it| it.0)]);
+        requested.pin(&["Labels", label.split_once('=').map_or(label, |pair| pair.0)]);
     }
     requested
 }
@@ -192,7 +192,7 @@ pub(super) async fn scale(client: &Client, args: ScaleArgs) -> Result<(), Failur
     args.wait.format.print(&results, || Ok(()))?;
     for (id, _, earlier) in &waits {
         // If a service is listed twice, the last count applies.
-        let requested = waits.iter().rfind(|it| it.0 == *id).map(|it| &it.1);
+        let requested = waits.iter().rfind(|wait| wait.0 == *id).map(|wait| &wait.1);
         wait::wait(client, id, None, requested, earlier, &args.wait).await?;
     }
     Ok(())
@@ -242,11 +242,15 @@ async fn edit(client: &Client, spec: &mut ServiceSpec, args: &Args) -> Result<()
 
     let secrets = &mut container.secrets;
     let added = resolve(client, SECRET, &args.secret_add, Reference::secret).await?;
-    remove_references(secrets, SECRET, &args.secret_rm, |it| &it.secret_name)?;
+    remove_references(secrets, SECRET, &args.secret_rm, |secret| {
+        &secret.secret_name
+    })?;
     secrets.extend(added);
     let configs = &mut container.configs;
     let added = resolve(client, CONFIG, &args.config_add, Reference::config).await?;
-    remove_references(configs, CONFIG, &args.config_rm, |it| &it.config_name)?;
+    remove_references(configs, CONFIG, &args.config_rm, |config| {
+        &config.config_name
+    })?;
     configs.extend(added);
     if args.force {
         task.force_update += 1;

@@ -114,7 +114,7 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
     let mut spec = spec(client, &args).await?;
     // In `docker service create`, this word would be an image.
     if let (None, Some(program)) = (&args.image, args.command.first()) {
-        let user = args.task.user.as_deref().filter(|it| !it.is_empty());
+        let user = args.task.user.as_deref().filter(|user| !user.is_empty());
         note(shown(&format!(
             "note: this service runs {program} directly on the host as user {}, not in a \
              container; to run an image, use --image",

@@ -28,11 +28,12 @@ impl Health {
             return Err(Failure::refused("this node's manager isn't running").transient());
         }
         // If the managers can't confirm who owns a leftover container, it may be this service's.
-        let is_leftover =
-            |it: &Finding| it.code == Code::ContainerUnmanaged && it.subject.kind == "node";
+        let is_leftover = |finding: &Finding| {
+            finding.code == Code::ContainerUnmanaged && finding.subject.kind == "node"
+        };
         diagnosis
             .findings
-            .retain(|it| it.subject.id == service_id || is_leftover(it));
+            .retain(|finding| finding.subject.id == service_id || is_leftover(finding));
         Ok(Health(diagnosis.findings))
     }
 
@@ -54,17 +55,18 @@ impl Health {
     /// Fails if these findings name a container that its engine can't stop, and the container's
     /// task has since been removed.
     pub(super) fn check_removed(&self, remaining: &[TaskSummary]) -> Result<(), Failure> {
-        let lost = self.problems().find(|it| {
-            it.code == Code::ContainerUnmanaged
-                && it.subject.kind == "service"
+        let lost = self.problems().find(|finding| {
+            finding.code == Code::ContainerUnmanaged
+                && finding.subject.kind == "service"
                 && !remaining.iter().any(|task| {
-                    task.desired_state != TaskState::Remove && it.explanation.contains(&task.id)
+                    task.desired_state != TaskState::Remove
+                        && finding.explanation.contains(&task.id)
                 })
         });
-        lost.map_or(Ok(()), |it| {
+        lost.map_or(Ok(()), |finding| {
             let text = format!(
                 "a removed task may still be running: {}",
-                shown(&it.explanation)
+                shown(&finding.explanation)
             );
             Err(Failure::refused(text).hint("stop the container with `docker stop` on that node"))
         })
@@ -78,12 +80,12 @@ impl Health {
             Code::ServiceUpdateStalled,
             Code::ContainerNotRunning,
         ];
-        let is_duplicate = |it: &Finding| {
-            (it.code, it.severity, &*it.subject.kind)
+        let is_duplicate = |finding: &Finding| {
+            (finding.code, finding.severity, &*finding.subject.kind)
                 == (Code::ContainerUnmanaged, Severity::Critical, "service")
         };
         self.problems()
-            .find(|it| codes.contains(&it.code) || is_duplicate(it))
+            .find(|finding| codes.contains(&finding.code) || is_duplicate(finding))
     }
 
     /// Returns true if the only missing tasks are ones that were meant to exit, and exited with 0.
@@ -109,6 +111,8 @@ impl Health {
     }
 
     fn problems(&self) -> impl Iterator<Item = &Finding> {
-        self.0.iter().filter(|it| it.severity != Severity::Notice)
+        self.0
+            .iter()
+            .filter(|finding| finding.severity != Severity::Notice)
     }
 }

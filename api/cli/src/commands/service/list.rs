@@ -121,9 +121,9 @@ fn print(service: Service) -> Result<(), Failure> {
     let container = spec.task_template.container_spec.unwrap_or_default();
     let placement = spec.task_template.placement.unwrap_or_default();
     let secrets = container.secrets.iter();
-    let secrets = secrets.map(|it| reference_text(&it.secret_name, it.file.as_ref()));
+    let secrets = secrets.map(|secret| reference_text(&secret.secret_name, secret.file.as_ref()));
     let configs = container.configs.iter();
-    let configs = configs.map(|it| reference_text(&it.config_name, it.file.as_ref()));
+    let configs = configs.map(|config| reference_text(&config.config_name, config.file.as_ref()));
     let count = replicas(&spec.mode)
         .map(|count| format!(", {}", counted(count, "task")))
         .unwrap_or_default();

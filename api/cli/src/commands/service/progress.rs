@@ -23,17 +23,17 @@ pub(super) enum Progress {
 
 /// Returns the IDs of the tasks that are running or about to run.
 pub(super) fn live_ids(tasks: &[TaskSummary]) -> BTreeSet<String> {
-    let live = tasks.iter().filter(|it| {
-        !has_exited(it) && !matches!(it.desired_state, TaskState::Shutdown | TaskState::Remove)
+    let live = tasks.iter().filter(|task| {
+        !has_exited(task) && !matches!(task.desired_state, TaskState::Shutdown | TaskState::Remove)
     });
-    live.map(|it| it.id.clone()).collect()
+    live.map(|task| task.id.clone()).collect()
 }
 
 /// Returns true if a global service's task has ended on a node, and hasn't been replaced there.
 pub(super) fn has_vacant_node(service: &ServiceSummary, tasks: &[TaskSummary]) -> bool {
-    let running = tasks.iter().filter(|it| is_running(it));
-    let nodes: BTreeSet<&str> = running.map(|it| &*it.node_id).collect();
-    service.spec.mode.is_global() && tasks.iter().any(|it| !nodes.contains(&*it.node_id))
+    let running = tasks.iter().filter(|task| is_running(task));
+    let nodes: BTreeSet<&str> = running.map(|task| &*task.node_id).collect();
+    service.spec.mode.is_global() && tasks.iter().any(|task| !nodes.contains(&*task.node_id))
 }
 
 /// Returns true if the update has replaced every outdated task.
@@ -42,8 +42,8 @@ pub(super) fn is_replaced(
     up_to_date: &[TaskSummary],
     all: &[TaskSummary],
 ) -> bool {
-    let ids: BTreeSet<&str> = up_to_date.iter().map(|it| &*it.id).collect();
-    let nodes: BTreeSet<&str> = up_to_date.iter().map(|it| &*it.node_id).collect();
+    let ids: BTreeSet<&str> = up_to_date.iter().map(|task| &*task.id).collect();
+    let nodes: BTreeSet<&str> = up_to_date.iter().map(|task| &*task.node_id).collect();
     all.iter().all(|task| match task.desired_state {
         TaskState::Ready | TaskState::Running => ids.contains(&*task.id),
         // A global service also gets a new task on each node where its task has exited.
@@ -56,13 +56,13 @@ pub(super) fn is_replaced(
 pub(super) fn has_surplus(service: &ServiceSummary, all: &[TaskSummary]) -> bool {
     let slots: BTreeSet<u64> = all
         .iter()
-        .filter(|it| is_running(it))
-        .map(|it| it.slot)
+        .filter(|task| is_running(task))
+        .map(|task| task.slot)
         .collect();
-    let is_stopping = |it: &TaskSummary| {
-        it.desired_state == TaskState::Remove && it.status.state == TaskState::Running
+    let is_stopping = |task: &TaskSummary| {
+        task.desired_state == TaskState::Remove && task.status.state == TaskState::Running
     };
-    replicas(&service.spec.mode).is_some_and(|it| slots.len() as u64 > it)
+    replicas(&service.spec.mode).is_some_and(|count| slots.len() as u64 > count)
         || all.iter().any(is_stopping)
 }
 
@@ -93,8 +93,8 @@ pub(super) fn progress_of(service: &ServiceSummary, tasks: &[TaskSummary]) -> Pr
         .collect();
     let kept = tasks
         .iter()
-        .filter(|it| it.desired_state != TaskState::Remove);
-    let slots: BTreeSet<u64> = kept.map(|it| it.slot).collect();
+        .filter(|task| task.desired_state != TaskState::Remove);
+    let slots: BTreeSet<u64> = kept.map(|task| task.slot).collect();
     let has_every_slot = slots.len() as u64 >= replicas(mode).unwrap_or(1);
     // One replica's success says nothing about the replicas that haven't started yet.
     let is_over = tasks.iter().all(has_exited) && (has_every_slot || tasks.iter().any(has_failed));

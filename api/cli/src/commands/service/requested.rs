@@ -27,7 +27,7 @@ impl Requested {
     /// If `path` is unset, it must stay unset.
     pub(super) fn pin(&mut self, path: &[&str]) {
         self.pinned
-            .push(path.iter().map(|it| (*it).to_owned()).collect());
+            .push(path.iter().map(|path| (*path).to_owned()).collect());
     }
 
     /// Returns the path of the first setting that `stored` no longer has.
@@ -38,9 +38,9 @@ impl Requested {
         let restored = self
             .pinned
             .iter()
-            .find(|it| !is_set(&self.after, it) && is_set(&stored, it));
+            .find(|path| !is_set(&self.after, path) && is_set(&stored, path));
         restored
-            .map(|it| it.join("."))
+            .map(|path| path.join("."))
             .or_else(|| self.compare(&[], &self.before, &self.after, &stored))
     }
 
@@ -53,17 +53,18 @@ impl Requested {
     ) -> Option<String> {
         if before.is_object() || after.is_object() {
             let objects = [before, after].into_iter().filter_map(Value::as_object);
-            let keys: BTreeSet<_> = objects.flat_map(|it| it.keys()).collect();
+            let keys: BTreeSet<_> = objects.flat_map(|object| object.keys()).collect();
             return keys.into_iter().find_map(|key| {
                 let path = [path, std::slice::from_ref(key)].concat();
                 self.compare(&path, &before[key], &after[key], &stored[key])
             });
         }
-        let is_pinned = !after.is_null() && self.pinned.iter().any(|it| path.starts_with(it));
+        let is_pinned = !after.is_null() && self.pinned.iter().any(|other| path.starts_with(other));
         // A confined stack's rules add constraints of their own.
         let matches = if path.ends_with(&["Placement".into(), "Constraints".into()]) {
             let has = |list, item| items(list).contains(item);
-            (items(before).iter().chain(items(after))).all(|it| has(after, it) == has(stored, it))
+            (items(before).iter().chain(items(after)))
+                .all(|item| has(after, item) == has(stored, item))
         } else {
             after == stored
         };
@@ -82,7 +83,7 @@ mod tests {
     fn spec(labels: &str, constraints: &str) -> ServiceSpec {
         let mut spec = ServiceSpec::default();
         spec.labels
-            .extend(labels.chars().map(|it| (it.into(), String::new())));
+            .extend(labels.chars().map(|c| (c.into(), String::new())));
         let placement = spec.task_template.placement.get_or_insert_default();
         placement.constraints = constraints.chars().map(String::from).collect();
         spec

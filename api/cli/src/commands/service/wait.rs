@@ -55,7 +55,7 @@ impl Update<'_> {
 
     fn is_in_progress(self, service: &ServiceSummary) -> bool {
         // If the spec hasn't changed, an earlier update or rollback continues.
-        let state = service.update_status.as_ref().map(|it| &it.state);
+        let state = service.update_status.as_ref().map(|status| &status.state);
         matches!(
             state,
             Some(UpdateState::Updating | UpdateState::RollbackStarted)
@@ -75,7 +75,7 @@ impl Update<'_> {
     /// update or roll it back.
     fn monitoring_period(self) -> Duration {
         let config = if self.is_rollback {
-            (self.sent.previous_spec.as_ref()).and_then(|it| it.rollback_config.as_ref())
+            (self.sent.previous_spec.as_ref()).and_then(|spec| spec.rollback_config.as_ref())
         } else {
             self.sent.spec.update_config.as_ref()
         };
@@ -84,8 +84,8 @@ impl Update<'_> {
 }
 
 fn monitoring_period(config: Option<&UpdateConfig>) -> Duration {
-    let nanos = config.and_then(|it| u64::try_from(it.monitor).ok());
-    (nanos.filter(|it| *it > 0)).map_or(DEFAULT_MONITOR, Duration::from_nanos)
+    let nanos = config.and_then(|config| u64::try_from(config.monitor).ok());
+    (nanos.filter(|nanos| *nanos > 0)).map_or(DEFAULT_MONITOR, Duration::from_nanos)
 }
 
 fn parse_time(text: &str) -> Option<OffsetDateTime> {
@@ -95,8 +95,8 @@ fn parse_time(text: &str) -> Option<OffsetDateTime> {
 /// Returns true if one of these tasks has exited since the current update began.
 fn has_failed_since_update(service: &ServiceSummary, tasks: &[TaskSummary]) -> bool {
     let status = service.update_status.as_ref();
-    let started_at = status.and_then(|it| parse_time(it.started_at.as_deref()?));
-    (tasks.iter()).any(|it| has_exited(it) && parse_time(&it.updated_at) >= started_at)
+    let started_at = status.and_then(|status| parse_time(status.started_at.as_deref()?));
+    (tasks.iter()).any(|task| has_exited(task) && parse_time(&task.updated_at) >= started_at)
 }
 
 /// Returns how long all of the running tasks had been running when the service was changed. The
@@ -107,9 +107,9 @@ fn time_already_run(service: &ServiceSummary, tasks: &[TaskSummary]) -> Duration
             .try_into()
             .ok()
     };
-    let running = tasks.iter().filter(|it| is_running(it));
+    let running = tasks.iter().filter(|task| is_running(task));
     running
-        .map(|it| age(it).unwrap_or_default())
+        .map(|task| age(task).unwrap_or_default())
         .min()
         .unwrap_or(Duration::MAX)
 }
@@ -169,7 +169,9 @@ impl Watcher<'_> {
         // The monitoring period starts again after a failed request.
         let steady = self.steady.take();
         let service = self.client.service(self.id).await?;
-        self.was_undone |= self.update.is_some_and(|it| it.was_undone(&service));
+        self.was_undone |= self
+            .update
+            .is_some_and(|update| update.was_undone(&service));
         let tasks = up_to_date_tasks(self.client, &service).await?;
         self.printer.tasks(&service, &tasks);
         let progress = progress_of(&service, &tasks);
@@ -228,7 +230,9 @@ impl Watcher<'_> {
             }
             _ => health.failure(),
         };
-        let is_updating = self.update.is_some_and(|it| it.is_in_progress(service));
+        let is_updating = self
+            .update
+            .is_some_and(|update| update.is_in_progress(service));
         let skipped = skipped(tasks, &all).filter(|_| self.may_have_skipped(service));
         if let Some(failure) = failure.or(skipped) {
             // The update may be repairing that very failure, one task at a time.
@@ -241,7 +245,7 @@ impl Watcher<'_> {
                 && !has_vacant_node(service, tasks)
                 && health
                     .outage()
-                    .is_some_and(|it| it.code == WarningCode::ServiceBelowReplicas);
+                    .is_some_and(|finding| finding.code == WarningCode::ServiceBelowReplicas);
             let since = self.first_failure.get_or_insert_with(Instant::now);
             if wait.is_late() || !is_recovering && since.elapsed() >= RECOVERY_TIME {
                 self.check_update(service).await?;
@@ -264,7 +268,7 @@ impl Watcher<'_> {
         self.check_update(service).await?;
         self.earlier.check_removed(&all)?;
         health.warn();
-        let running = counted(tasks.iter().filter(|it| is_running(it)).count(), "task");
+        let running = counted(tasks.iter().filter(|task| is_running(task)).count(), "task");
         self.printer.line(&match progress {
             Progress::Completed => "the job is complete".to_owned(),
             Progress::Ended { .. } => "all tasks have exited with code 0".to_owned(),
@@ -308,8 +312,8 @@ fn skipped(up_to_date: &[TaskSummary], all: &[TaskSummary]) -> Option<Failure> {
     let ids = live_ids(up_to_date);
     let old = all
         .iter()
-        .filter(|it| is_running(it) && !ids.contains(&it.id));
-    let nodes: Vec<_> = old.map(|it| shown(&it.node_id)).collect();
+        .filter(|task| is_running(task) && !ids.contains(&task.id));
+    let nodes: Vec<_> = old.map(|task| shown(&task.node_id)).collect();
     (!nodes.is_empty()).then(|| {
         Failure::refused(format!(
             "the update skipped {}, where the old task is still running: {}",
@@ -347,7 +351,8 @@ fn keep_waiting<T>(wait: &Wait, service: &ServiceSummary) -> Result<Option<T>, F
 fn stopped(service: &ServiceSummary, message: &str) -> Failure {
     let name = shell_word(&service.spec.name);
     // Undoing a rollback would restore the settings that failed in the first place.
-    let is_update = (service.update_status.iter()).any(|it| it.state == UpdateState::Paused);
+    let is_update =
+        (service.update_status.iter()).any(|status| status.state == UpdateState::Paused);
     let next = if is_update && service.previous_spec.is_some() {
         format!("or `waxseal service update --rollback {name}` to restore the previous settings")
     } else {

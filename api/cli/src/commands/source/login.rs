@@ -105,8 +105,8 @@ pub(super) async fn explain_setup(client: &Client, source: &Source) {
     let audiences: BTreeSet<&str> = sources
         .iter()
         .filter_map(jwt_settings)
-        .filter(|it| it.auth_mount == vault.auth_mount && it.role == vault.role)
-        .map(|it| it.jwt_audience.as_str())
+        .filter(|source| source.auth_mount == vault.auth_mount && source.role == vault.role)
+        .map(|source| source.jwt_audience.as_str())
         .chain([vault.jwt_audience.as_str()])
         .collect();
     let is_shared = audiences.len() > 1;

@@ -327,7 +327,7 @@ fn print(raw: Value) -> Result<(), Failure> {
         .add("Refresh", refresh_interval(&source))
         .add_all(
             "Grants",
-            grants.map(|it| format!("--stack {} --prefix {}", it.stack, it.prefix)),
+            grants.map(|grant| format!("--stack {} --prefix {}", grant.stack, grant.prefix)),
         )
         .add("Secrets", source.secrets.to_string())
         .add("Failing", source.failing.to_string());

@@ -113,7 +113,7 @@ async fn release(client: &Client, name: &str, dry_run: bool) -> Result<(), Failu
     if dry_run {
         let mut lines = preview?.consequences.into_iter();
         output::note(shown(&format!("would release stack {name}")));
-        return lines.try_for_each(|it| output::line(shown(&it)));
+        return lines.try_for_each(|line| output::line(shown(&line)));
     }
     // An older daemon has no preview, and the removal reports any other error itself.
     client.delete(&format!("{ROUTE}/{}", segment(name))).await?;
@@ -159,11 +159,12 @@ async fn confine(client: &Client, args: ConfineArgs) -> Result<(), Failure> {
             .add_all("Consequences", &result.consequences)
             .print()?,
     }
-    let is_fixable = |it: &&Violation| args.dry_run && !args.remove && it.command.is_some();
+    let is_fixable =
+        |violation: &&Violation| args.dry_run && !args.remove && violation.command.is_some();
     match result
         .violations
         .iter()
-        .filter(|it| !is_fixable(it))
+        .filter(|violation| !is_fixable(violation))
         .count()
     {
         0 => Ok(()),
@@ -179,8 +180,9 @@ async fn confine(client: &Client, args: ConfineArgs) -> Result<(), Failure> {
 fn print_review(result: &ConfineResult, is_removal: bool, is_dry_run: bool) -> Result<(), Failure> {
     let violations = |has_command: bool| {
         let all = result.violations.iter();
-        let chosen = all.filter(|it| it.command.is_some() == has_command);
-        let lines = chosen.map(|it| shown(&format!("{}: {}", it.object, it.problem)));
+        let chosen = all.filter(|violation| violation.command.is_some() == has_command);
+        let lines =
+            chosen.map(|violation| shown(&format!("{}: {}", violation.object, violation.problem)));
         lines.collect::<Vec<_>>()
     };
     let names = |names: &[String]| names.iter().map(|name| shown(name)).collect::<Vec<_>>();

@@ -35,7 +35,7 @@ pub(crate) async fn report(
     if result.get(FIELD).is_some_and(Value::is_null) {
         printed = format.aside(print_after_failure(client, &mut result)).await;
     }
-    if format == Format::Json && result.as_object().is_some_and(|it| !it.is_empty()) {
+    if format == Format::Json && result.as_object().is_some_and(|object| !object.is_empty()) {
         let written = output::json(&result);
         printed = printed.and(match (result[FIELD].as_str(), written) {
             (Some(_), Err(failure)) => Err(undelivered("changed", failure)),
@@ -128,10 +128,10 @@ async fn print_after_failure(client: &Client, result: &mut Value) -> Result<(), 
         fields.remove(FIELD);
     }
     let read = read_unlock_key(client).await;
-    let key = (read.map_err(|it| undelivered("may have changed", it))?).unlock_key;
+    let key = (read.map_err(|failure| undelivered("may have changed", failure))?).unlock_key;
     if !key.is_empty() {
         let printed = deliver(client, result, &key.0, |key| output::secret_line(key)).await;
-        printed.map_err(|it| undelivered("changed", it))?;
+        printed.map_err(|failure| undelivered("changed", failure))?;
         output::note(
             "the command failed, but the unlock key may have changed; store the key above",
         );

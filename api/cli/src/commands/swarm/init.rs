@@ -77,8 +77,9 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
     }
     // This route works without a quorum.
     let group = client.managers().await?;
-    let others = group.managers.iter().filter(|it| !it.is_self);
-    let others = others.map(|it| format!("remove manager {} ({})", it.node_id, it.hostname));
+    let others = group.managers.iter().filter(|manager| !manager.is_self);
+    let others =
+        others.map(|manager| format!("remove manager {} ({})", manager.node_id, manager.hostname));
     let own = "make this node the only manager, and lose any changes that it hasn't received";
     dry_run::would(args.format, others.chain([own.to_owned()]))
 }
@@ -178,6 +179,8 @@ async fn initialize(client: &Client, args: Args, result: &mut Value) -> Result<(
 /// Returns a manager's advertised address.
 pub(crate) async fn manager_address(client: &Client, node_id: &str) -> Result<String, Failure> {
     let status = client.node(node_id).await?.manager_status;
-    let address = status.map(|it| it.addr).filter(|it| !it.is_empty());
+    let address = status
+        .map(|status| status.addr)
+        .filter(|addr| !addr.is_empty());
     Ok(address.unwrap_or_else(|| "MANAGER:2377".to_owned()))
 }

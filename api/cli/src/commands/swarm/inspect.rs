@@ -26,12 +26,12 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
     let rollout = client
         .get::<SecretRollout>(super::update::ROLLOUT_ROUTE)
         .await;
-    let rollout = rollout.ok().map(|it| match it.safe {
+    let rollout = rollout.ok().map(|rollout| match rollout.safe {
         Some(true) => "safe",
         _ => "immediate",
     });
     let native = client.get::<NativeTasks>(super::update::NATIVE_TASKS_ROUTE);
-    let native = native.await.ok().map(|it| it.limit);
+    let native = native.await.ok().map(|tasks| tasks.limit);
     if args.format == Format::Json {
         if let Some(limit) = &native {
             raw["NativeTasks"] = limit.as_str().into();

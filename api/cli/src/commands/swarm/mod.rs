@@ -114,7 +114,8 @@ async fn preview_leave(client: &Client, force: bool) -> Result<(), Failure> {
                 .hint("demote it first with `waxseal node demote`, or add --force"));
         }
         if status.group.is_some()
-            && dry_run::loses_quorum(client, dry_run::Loss::Removed, |it| it.is_self).await?
+            && dry_run::loses_quorum(client, dry_run::Loss::Removed, |manager| manager.is_self)
+                .await?
         {
             actions
                 .push("leave the other managers without a quorum, because too few are reachable");

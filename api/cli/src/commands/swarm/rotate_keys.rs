@@ -66,7 +66,7 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
     }
     must_replace_user_ca(&before, client.is_local())?;
     let mut actions = preview(&before);
-    if leaked_key(&before, "service_root").is_some_and(|it| !it.imported) {
+    if leaked_key(&before, "service_root").is_some_and(|key| !key.imported) {
         let status = client.identity_status().await?;
         actions.extend(identity::rotate::algorithm_switch(&status).map(str::to_owned));
     }
@@ -120,10 +120,10 @@ fn preview(status: &ClusterKeys) -> Vec<String> {
     );
     for row in CREDENTIALS
         .iter()
-        .filter(|it| it.method != Method::Operator)
+        .filter(|credential| credential.method != Method::Operator)
     {
-        let key = status.keys.iter().find(|it| it.name == row.name);
-        let Some(key) = key.filter(|it| !status.continues || it.state != Replaced) else {
+        let key = status.keys.iter().find(|key| key.name == row.name);
+        let Some(key) = key.filter(|key| !status.continues || key.state != Replaced) else {
             continue;
         };
         let action = match (key.imported, row.effect) {
@@ -177,7 +177,7 @@ async fn rotate(
         if row.method == Method::UserCa {
             check_others(&status, row)?;
         }
-        let Some(state) = state_of(&status, row).filter(|it| **it != Manual) else {
+        let Some(state) = state_of(&status, row).filter(|state| **state != Manual) else {
             continue;
         };
         if *state == Due {
@@ -203,7 +203,7 @@ async fn rotate(
     );
     (result["finished"], result["next_steps"]) = (json!(true), json!(left));
     output::line("\nThe rotation has finished. Only you can take the remaining steps:\n")?;
-    (left.iter()).try_for_each(|it| output::line(format!("  - {}", shown(it))))
+    (left.iter()).try_for_each(|line| output::line(format!("  - {}", shown(line))))
 }
 
 /// Replaces a key if it is due, and waits for the effect even if an earlier run replaced it.
@@ -280,14 +280,14 @@ fn must_replace_user_ca(status: &ClusterKeys, is_local: bool) -> Result<bool, Fa
 
 /// Returns a key if the rotation treats it as leaked and hasn't replaced it yet.
 fn leaked_key<'a>(status: &'a ClusterKeys, name: &str) -> Option<&'a ClusterKey> {
-    let key = status.keys.iter().find(|it| it.name == name);
-    key.filter(|it| status.compromised && (!status.continues || it.state != Replaced))
+    let key = status.keys.iter().find(|key| key.name == name);
+    key.filter(|key| status.compromised && (!status.continues || key.state != Replaced))
 }
 
 /// Fails if another key is still due, such as after a manager lost trust during the rotation.
 fn check_others(status: &ClusterKeys, last: &Credential) -> Result<(), Failure> {
-    let mut others = status.keys.iter().filter(|it| it.name != last.name);
-    others.find(|it| it.state == Due).map_or(Ok(()), |key| {
+    let mut others = status.keys.iter().filter(|key| key.name != last.name);
+    others.find(|key| key.state == Due).map_or(Ok(()), |key| {
         let text = format!(
             "the rotation is incomplete, because {} must still be replaced",
             key.name
@@ -297,8 +297,8 @@ fn check_others(status: &ClusterKeys, last: &Credential) -> Result<(), Failure> 
 }
 
 fn state_of<'a>(status: &'a ClusterKeys, row: &Credential) -> Option<&'a ClusterKeyState> {
-    let key = status.keys.iter().find(|it| it.name == row.name);
-    key.map(|it| &it.state)
+    let key = status.keys.iter().find(|key| key.name == row.name);
+    key.map(|key| &key.state)
 }
 
 /// Reads the progress. The managers may briefly reject each other while their keys change.

@@ -37,10 +37,10 @@ commands in this order:
 /// network keys, and every secret. Use --rotate on one manager. Use --wipe on the host of each
 /// manager that was taken over. You can run this command again later with either flag.
 #[derive(Debug, clap::Args)]
-#[command(mut_args = |it| match it.get_id().as_str() {
-    "detach" => it.help("Only start the root rotation, and list other steps").requires("rotate"),
-    "wait" | "timeout" => it.requires("rotate"),
-    _ => it,
+#[command(mut_args = |arg| match arg.get_id().as_str() {
+    "detach" => arg.help("Only start the root rotation, and list other steps").requires("rotate"),
+    "wait" | "timeout" => arg.requires("rotate"),
+    _ => arg,
 })]
 pub(crate) struct Args {
     /// Don't ask for confirmation; required without a terminal

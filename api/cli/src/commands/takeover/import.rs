@@ -134,7 +134,7 @@ fn ensure_stopped(path: &Path) -> Result<(), Failure> {
         matches!(locked, Err(Errno::AGAIN | Errno::ACCESS))
     };
     // Reading the state reports any file that is missing or unreadable.
-    let logs = [path.to_owned(), path.join("swarm")].map(|it| it.join("raft/wal-v3-encrypted"));
+    let logs = [path.to_owned(), path.join("swarm")].map(|path| path.join("raft/wal-v3-encrypted"));
     let files = logs.iter().flat_map(fs::read_dir).flatten().flatten();
     let files = files.filter(|file| file.path().is_file());
     if !files
@@ -203,7 +203,7 @@ fn notices(stock: &StockState, advertise: &str) -> Vec<Finding> {
         fix: fix.to_owned(),
     };
     let old = stock.own.addr.as_str();
-    let is_same = advertise == old || old.rsplit_once(':').is_some_and(|it| it.0 == advertise);
+    let is_same = advertise == old || old.rsplit_once(':').is_some_and(|pair| pair.0 == advertise);
     let mut notices = vec![if is_same {
         let problem = format!("workers will look for this node at {old}");
         notice("manager-address", problem, "")
@@ -247,7 +247,7 @@ fn plan_for_one_manager(imported: &mut Imported, node_id: &str) -> Result<(), Fa
     let taken = state.take_over(vec![successor], timestamp(output::now()));
     taken.map_err(|error| Failure::refused(chain(&error)))?;
     let findings = &mut imported.findings;
-    findings.retain(|it| !["task-replaced", "tasks-started"].contains(&it.code));
+    findings.retain(|finding| !["task-replaced", "tasks-started"].contains(&finding.code));
     findings.extend(convert::planned_changes(&state, output::now()));
     Ok(())
 }
@@ -265,7 +265,9 @@ async fn send(
     let head = BackupHead {
         format: BACKUP_FORMAT,
         binary: env!("CARGO_PKG_VERSION").to_owned(),
-        feature_level: state.cluster().map_or(FEATURE_LEVEL, |it| it.feature_level),
+        feature_level: state
+            .cluster()
+            .map_or(FEATURE_LEVEL, |cluster| cluster.feature_level),
         ..BackupHead::default()
     };
     let (key, state) = (FileKey::new(&key), state.freeze());

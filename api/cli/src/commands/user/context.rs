@@ -76,7 +76,7 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
     };
     let (host, port) = args
         .endpoint
-        .map_or_else(Default::default, |it| (it.host, it.port));
+        .map_or_else(Default::default, |address| (address.host, address.port));
     let body = UserCertificateRequest {
         csr,
         host,

@@ -212,8 +212,8 @@ async fn list(client: &Client, args: ListArgs) -> Result<(), Failure> {
     };
     let mut table = Table::new(&["ID", "NAME", "ROLE", "STACKS", "CERTIFICATES", "EXPIRES"]);
     for user in users {
-        let valid = || user.certificates.iter().filter(|it| it.is_valid());
-        let last = valid().map(|it| &*it.expires_at).max();
+        let valid = || user.certificates.iter().filter(|cert| cert.is_valid());
+        let last = valid().map(|cert| &*cert.expires_at).max();
         table.row([
             user.id.clone(),
             user.name.clone(),
@@ -275,7 +275,7 @@ async fn preview_revocation(client: &Client, args: &RevokeArgs) -> Result<(), Fa
     let mut user: User = client.get_one(ROUTE, &args.user).await?;
     if let Some(prefix) = &args.serial {
         user.certificates
-            .retain(|it| it.serial.starts_with(&prefix.to_ascii_lowercase()));
+            .retain(|cert| cert.serial.starts_with(&prefix.to_ascii_lowercase()));
         if user.certificates.len() != 1 {
             let matches = counted(user.certificates.len(), "certificate");
             return Err(
@@ -286,7 +286,7 @@ async fn preview_revocation(client: &Client, args: &RevokeArgs) -> Result<(), Fa
     }
     let valid = user.certificates.iter().filter(|it| it.status.is_live());
     let mut actions: Vec<_> = valid
-        .map(|it| format!("revoke certificate {} for user {}", it.serial, user.name))
+        .map(|cert| format!("revoke certificate {} for user {}", cert.serial, user.name))
         .collect();
     if actions.is_empty() {
         actions.push("revoke nothing, because no such certificate is valid".to_owned());
@@ -297,9 +297,9 @@ async fn preview_revocation(client: &Client, args: &RevokeArgs) -> Result<(), Fa
 async fn rotate_ca(client: &Client, args: &RotateArgs) -> Result<(), Failure> {
     if args.dry_run {
         let users = client.users().await?;
-        let certificates = users.iter().flat_map(|it| &it.certificates);
+        let certificates = users.iter().flat_map(|user| &user.certificates);
         let valid = counted(
-            certificates.filter(|it| it.status.is_live()).count(),
+            certificates.filter(|cert| cert.status.is_live()).count(),
             "context",
         );
         let action = format!("replace the CA for users, which invalidates {valid}");

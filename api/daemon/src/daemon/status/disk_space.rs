@@ -61,7 +61,7 @@ impl SlowChecks {
 }
 
 fn engine_dirs(root: Option<PathBuf>) -> Vec<PathBuf> {
-    let dirs = root.map(|it| vec![it.clone(), it.join("volumes"), CONTAINERD_ROOT.into()]);
+    let dirs = root.map(|path| vec![path.clone(), path.join("volumes"), CONTAINERD_ROOT.into()]);
     dirs.unwrap_or_default()
 }
 
@@ -86,7 +86,7 @@ impl BackgroundCheck {
     ) -> Option<Warning> {
         let first = dirs.first()?.clone();
         let mut last = self.0.lock();
-        let age = last.started.map_or(Duration::MAX, |it| it.elapsed());
+        let age = last.started.map_or(Duration::MAX, |at| at.elapsed());
         if let Some(dir) = last.running.as_ref().filter(|_| age >= CHECK_TIMEOUT) {
             let text = format!("the disk for {} isn't responding", dir.display());
             return Some(WarningCode::LowDiskSpace.warning(text));
@@ -112,7 +112,7 @@ impl BackgroundCheck {
 /// Returns the first of the most serious warnings, because the directories often share a disk.
 pub(super) fn worst(warnings: impl IntoIterator<Item = Option<Warning>>) -> Option<Warning> {
     let warnings = warnings.into_iter().flatten();
-    warnings.min_by_key(|it| it.code != WarningCode::LowDiskSpace)
+    warnings.min_by_key(|warning| warning.code != WarningCode::LowDiskSpace)
 }
 
 /// Returns a warning if the disk is filling up, full, read-only, or failing.
@@ -267,7 +267,9 @@ mod tests {
     fn a_filling_disk_does_not_hide_a_full_one() {
         let codes = [WarningCode::DiskFilling, WarningCode::LowDiskSpace];
         assert_eq!(
-            worst(codes.map(|it| Some(it.warning("")))).unwrap().code,
+            worst(codes.map(|code| Some(code.warning(""))))
+                .unwrap()
+                .code,
             codes[1]
         );
     }

@@ -51,14 +51,16 @@ pub(crate) fn node_expiration(view: &View) -> Option<OffsetDateTime> {
 fn known_cas(view: &View) -> Vec<ClusterCa> {
     let mut cas = view
         .manager()
-        .map_or_else(Vec::new, |it| it.read(State::cas));
+        .map_or_else(Vec::new, |manager| manager.read(State::cas));
     let Some(local) = &view.local_manager else {
         return cas;
     };
     let (credentials, trust) = (local.tls.credentials(), local.tls.trust());
-    let chain = credentials.iter().flat_map(|it| it.cas(&trust));
+    let chain = credentials
+        .iter()
+        .flat_map(|credentials| credentials.cas(&trust));
     for own in chain.chain(trust.validities()) {
-        let is_same = |it: &CaValidity| it.key == own.key && it.not_after == own.not_after;
+        let is_same = |ca: &CaValidity| ca.key == own.key && ca.not_after == own.not_after;
         if !cas.iter().any(|ca| is_same(&ca.validity)) {
             cas.push(ClusterCa::from_node_chain(own.clone()));
         }

@@ -113,7 +113,7 @@ impl Daemon {
             node_addr: manager.as_ref().map_or_else(
                 || {
                     let local = view.local_manager.as_ref();
-                    let adopted = local.and_then(|it| it.adopted_address.lock().clone());
+                    let adopted = local.and_then(|manager| manager.adopted_address.lock().clone());
                     adopted.unwrap_or_else(|| view.node_addr.clone())
                 },
                 |manager| host_of(manager.advertise_addr()),
@@ -171,10 +171,10 @@ impl Daemon {
         let config = &self.context.config;
         let own = local.warnings.iter();
         let problems = own
-            .filter(|it| is_about_reporter(it.code))
-            .map(|it| NodeProblem {
-                code: it.code.name(),
-                message: it.message.clone(),
+            .filter(|warning| is_about_reporter(warning.code))
+            .map(|warning| NodeProblem {
+                code: warning.code.name(),
+                message: warning.message.clone(),
             });
         let configured: Vec<_> = config.live.borrow().unlock.ways().collect();
         let has_metrics_address = config.live.borrow().metrics_addr.is_some();
@@ -183,12 +183,13 @@ impl Daemon {
             .as_ref()
             .and_then(|(_, it)| *it.expiration.lock());
         NodeReport {
-            ahead_millis: (self.view().agent.as_ref()).map_or(0, |it| it.borrow().ahead_millis),
+            ahead_millis: (self.view().agent.as_ref())
+                .map_or(0, |receiver| receiver.borrow().ahead_millis),
             problems: problems.collect(),
             has_unlock_method: !configured.is_empty(),
             unlock_method_works: configured
                 .iter()
-                .any(|it| self.unlock_problem(*it).is_none()),
+                .any(|method| self.unlock_problem(*method).is_none()),
             api_certificate_expiration: expiration.map(timestamp),
             containers: (self.context.gate.iter())
                 .flat_map(|gate| gate.container_problems().borrow().clone())
@@ -300,7 +301,7 @@ impl Daemon {
                 unlock_key::WarningKind::OldManagers => WarningCode::PeerUnlockNeedsUpgrade,
             };
             Warning {
-                node_id: node.map(|it| it.id.clone()).unwrap_or_default(),
+                node_id: node.map(|node| node.id.clone()).unwrap_or_default(),
                 ..code.warning(message)
             }
         };
@@ -365,8 +366,8 @@ fn host_engine(gate: &Gate) -> HostEngine {
     let dockerd = status.description.as_ref();
     let dockerd = dockerd.and_then(|description| description.engine.as_ref());
     // The managers learn of this before the gate has found the cause.
-    let mut plugins = dockerd.iter().flat_map(|it| &it.plugins);
-    let is_offline = status.is_lost || plugins.any(|it| it.name == PLUGIN_ENGINE_OFFLINE);
+    let mut plugins = dockerd.iter().flat_map(|engine| &engine.plugins);
+    let is_offline = status.is_lost || plugins.any(|plugin| plugin.name == PLUGIN_ENGINE_OFFLINE);
     HostEngine {
         socket: gate.socket().display().to_string(),
         version: dockerd.map(|dockerd| dockerd.engine_version.clone()),

@@ -35,7 +35,8 @@ pub(super) async fn assist(
         identity.role == Role::Manager || identity.not_after < now || files.has_log_key()?;
     let is_in_cluster = identity.cluster_id == cluster_id;
     let engine_move = manager.read(|state| state.node(&progress.node_id)?.engine_move.clone());
-    if let Some(to) = engine_move.filter(|it| is_in_cluster && !files.knows_manager(&it.gate_addr))
+    if let Some(to) =
+        engine_move.filter(|moving| is_in_cluster && !files.knows_manager(&moving.gate_addr))
     {
         // The engine may know only a host that was lost. Its swarm component keeps restarting as
         // long as it has a manager certificate, so replace the addresses first. The gate is listed

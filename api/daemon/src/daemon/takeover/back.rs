@@ -52,11 +52,13 @@ pub(super) async fn plan(
     node_id: &str,
 ) -> Result<(TakeoverPlan, Vec<Finding>), AnyError> {
     let cluster = state.cluster().ok_or("the swarm has no cluster object")?;
-    let progress = Progress::read(&context.storage)?.filter(|it| it.node_id == node_id);
+    let progress = Progress::read(&context.storage)?.filter(|progress| progress.node_id == node_id);
     let copy = progress
         .as_ref()
-        .and_then(|it| it.copy_path(&context.storage));
-    let taken_at = state.takeover().and_then(|it| date_time(&it.at?));
+        .and_then(|progress| progress.copy_path(&context.storage));
+    let taken_at = state
+        .takeover()
+        .and_then(|takeover| date_time(&takeover.at?));
     let mut findings = block_in_place(|| convert::check_export(state, context.clock.now()));
     if let Some(progress) = &progress {
         findings.extend(check_join_address(context, progress, taken_at).await?);
@@ -118,7 +120,7 @@ pub(super) async fn plan(
 /// Lists where this host's daemon serves the swarm, other than on its main sockets.
 fn check_listeners(config: &DaemonConfig) -> Vec<Finding> {
     let config = &config;
-    let sockets = (config.sockets.iter()).map(|it| format!("socket {}", it.path.display()));
+    let sockets = (config.sockets.iter()).map(|socket| format!("socket {}", socket.path.display()));
     let tcp = config.tcp.iter().flat_map(|(addresses, _)| addresses);
     let users = config
         .user_api
@@ -133,7 +135,7 @@ fn check_listeners(config: &DaemonConfig) -> Vec<Finding> {
         problem: "Waxseal stops serving the swarm's data there".to_owned(),
         fix: "reconfigure the programs that use it".to_owned(),
     };
-    let listeners = sockets.chain(tcp.map(|it| format!("address {it}")));
+    let listeners = sockets.chain(tcp.map(|addr| format!("address {addr}")));
     listeners.chain(users).chain(metrics).map(notice).collect()
 }
 
@@ -212,16 +214,18 @@ pub(super) async fn await_turn(
     });
     let trust = local_manager.tls.trust();
     let find_stock_manager = async || {
-        let probes = others.iter().map(|it| {
+        let probes = others.iter().map(|peer| {
             probe(
-                (&it.1, Some(&it.0)),
+                (&peer.1, Some(&peer.0)),
                 &file.cluster_id,
                 &trust,
                 &context.clock,
             )
         });
         let found = join_all(probes).await;
-        let index = found.iter().position(|it| *it == Some(Controller::Docker));
+        let index = found
+            .iter()
+            .position(|found| *found == Some(Controller::Docker));
         index.map(|index| others[index].clone())
     };
     if find_stock_manager().await.is_some() {
@@ -274,8 +278,8 @@ fn workers_to_release(state: &State) -> Option<String> {
 /// Waits briefly for the stock manager through which this host's engine will join the Raft group.
 async fn await_join_address(local_manager: &LocalManager, cluster_id: &str) -> io::Result<()> {
     let (context, trust) = (&local_manager.context, local_manager.tls.trust());
-    let Some(address) =
-        Progress::read(&context.storage)?.and_then(|it| join_address(&context.storage, &it))
+    let Some(address) = Progress::read(&context.storage)?
+        .and_then(|progress| join_address(&context.storage, &progress))
     else {
         return Ok(());
     };

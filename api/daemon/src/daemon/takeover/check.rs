@@ -56,8 +56,10 @@ pub(super) fn unblocked(imported: Imported) -> Result<State, AnyError> {
 }
 
 pub(super) fn refuse_blockers(findings: &[Finding]) -> Result<(), AnyError> {
-    let blocker = findings.iter().find(|it| it.severity == Severity::Blocker);
-    blocker.map_or(Ok(()), |it| Err(as_error(it)))
+    let blocker = findings
+        .iter()
+        .find(|finding| finding.severity == Severity::Blocker);
+    blocker.map_or(Ok(()), |finding| Err(as_error(finding)))
 }
 
 pub(super) fn as_error(finding: &Finding) -> AnyError {
@@ -223,7 +225,7 @@ fn check_clocks(state: &State, now: OffsetDateTime) -> Vec<Finding> {
             });
         }
     }
-    if let Some(lag) = latest.map(|it| it - now).filter(|lag| *lag > MAX_CLOCK_LAG) {
+    if let Some(lag) = latest.map(|at| at - now).filter(|lag| *lag > MAX_CLOCK_LAG) {
         let seconds = lag.whole_seconds();
         let problem = format!("this host's clock is {seconds} s behind the swarm's last change");
         findings.push(blocker("clock", "", problem, fix));

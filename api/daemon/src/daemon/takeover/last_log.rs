@@ -80,12 +80,12 @@ impl LastLog {
             self.path.join(directory),
         );
         create_directory(&to)?;
-        let inode = |path: &Path| fs::metadata(path).map(|it| it.ino()).ok();
+        let inode = |path: &Path| fs::metadata(path).map(|metadata| metadata.ino()).ok();
         for entry in fs::read_dir(&from).into_iter().flatten() {
             let (source, pending) = (entry?.path(), to.join("link.tmp"));
             let link = to.join(source.file_name().unwrap_or_default());
             let is_temporary = source.extension().is_some_and(|end| end == "tmp");
-            if is_temporary || inode(&source).is_none_or(|it| Some(it) == inode(&link)) {
+            if is_temporary || inode(&source).is_none_or(|other| Some(other) == inode(&link)) {
                 continue;
             }
             // A manager that joins the group again starts a new log with the same file names.
@@ -94,7 +94,7 @@ impl LastLog {
             fs::rename(&pending, &link)?;
             File::open(&to)?.sync_all()?;
         }
-        let names = fs::read_dir(&to)?.flatten().map(|it| it.file_name());
+        let names = fs::read_dir(&to)?.flatten().map(|entry| entry.file_name());
         let deleted = names.filter(|name| !from.join(name).exists());
         Ok(deleted.map(|name| to.join(name)).collect())
     }
@@ -102,7 +102,7 @@ impl LastLog {
     fn copy_file(&self, name: &str) -> io::Result<()> {
         let content = Zeroizing::new(fs::read(self.source.path().join(name))?);
         let copy = self.path.join(name);
-        let is_current = fs::read(&copy).is_ok_and(|it| Zeroizing::new(it) == content);
+        let is_current = fs::read(&copy).is_ok_and(|data| Zeroizing::new(data) == content);
         // After Docker has erased the log, it removes the log's key from the key file.
         if is_current || !self.source.has_log()? {
             return Ok(());
@@ -185,7 +185,10 @@ mod tests {
         }
         log.update().unwrap().remove().unwrap();
         assert_eq!(kept(&log, OLD), None);
-        assert_eq!([NEW, KEY].map(|it| kept(&log, it).unwrap()), ["second"; 2]);
+        assert_eq!(
+            [NEW, KEY].map(|name| kept(&log, name).unwrap()),
+            ["second"; 2]
+        );
         log.remove().unwrap();
         assert!(log.path().is_none() && path(NEW).exists());
     }

@@ -56,7 +56,9 @@ impl Daemon {
             return Ok(false);
         };
         let file = self.context.storage.node_file().ok();
-        let is_member = file.as_ref().is_some_and(|it| it.phase() == Phase::Member);
+        let is_member = file
+            .as_ref()
+            .is_some_and(|file| file.phase() == Phase::Member);
         let is_released = match (progress.step(), &file) {
             (Step::Taken | Step::Returned, _) => return Ok(false),
             (Step::Returning, Some(file)) => {

@@ -30,7 +30,9 @@ impl Peer {
     /// Returns true if the host itself doesn't respond, as opposed to only its manager.
     pub(super) async fn is_silent(&self) -> bool {
         match timeout(CONNECT_TIMEOUT, TcpStream::connect(&self.addr)).await {
-            Ok(result) => result.is_err_and(|it| it.kind() != io::ErrorKind::ConnectionRefused),
+            Ok(result) => {
+                result.is_err_and(|error| error.kind() != io::ErrorKind::ConnectionRefused)
+            }
             Err(_) => true,
         }
     }
@@ -46,7 +48,7 @@ pub(super) fn from_stock(nodes: &[docker::Node], known: &[Peer]) -> Vec<Peer> {
             addr: status.addr.clone(),
             is_leader: status.leader,
         }),
-        None => known.iter().find(|it| it.node_id == node.id).cloned(),
+        None => known.iter().find(|peer| peer.node_id == node.id).cloned(),
     };
     let managers = nodes.iter().filter(|node| node.is_manager());
     managers.filter_map(peer).collect()
@@ -69,14 +71,16 @@ pub(super) fn from_state(state: &State, known: &[Peer]) -> Vec<Peer> {
 
 /// Returns the entries of `peers` whose node IDs aren't in `others`.
 pub(super) fn without<'a>(peers: impl IntoIterator<Item = &'a Peer>, others: &[Peer]) -> Vec<Peer> {
-    let is_missing = |peer: &&Peer| others.iter().all(|it| it.node_id != peer.node_id);
+    let is_missing = |peer: &&Peer| others.iter().all(|other| other.node_id != peer.node_id);
     peers.into_iter().filter(is_missing).cloned().collect()
 }
 
 /// Returns the manager whose Docker log is the most recent. A takeover removes the followers in
 /// the order of their node IDs, and then the leader.
 pub(super) fn last_removed(peers: &[Peer]) -> Option<&Peer> {
-    peers.iter().max_by_key(|it| (it.is_leader, &it.node_id))
+    peers
+        .iter()
+        .max_by_key(|peer| (peer.is_leader, &peer.node_id))
 }
 
 /// Splits `peers` into those that `names` identifies by hostname or node ID, and the others. A
@@ -95,7 +99,7 @@ pub(super) fn split(
         if count != 1 {
             let list = peers
                 .iter()
-                .map(|it| format!("{} ({})", it.hostname, it.node_id));
+                .map(|peer| format!("{} ({})", peer.hostname, peer.node_id));
             return Err(format!(
                 "{name:?} doesn't identify one manager; use a hostname or node ID from this list: {}",
                 list.collect::<Vec<_>>().join(", ")
@@ -109,7 +113,7 @@ pub(super) fn split(
 /// Describes the hosts that don't respond, and how to continue without them.
 pub(super) async fn describe_silent(peers: &[Peer]) -> Option<String> {
     let found = join_all(peers.iter().map(Peer::is_silent)).await;
-    let silent = peers.iter().zip(found).filter(|it| it.1);
+    let silent = peers.iter().zip(found).filter(|peer| peer.1);
     let (hosts, flags): (Vec<_>, String) = silent
         .map(|(it, _)| {
             (
@@ -162,7 +166,7 @@ mod tests {
     #[test]
     fn the_survivor_that_docker_removed_last_continues() {
         for (lost, expected) in [(&["b"][..], "a"), (&["one"], "c"), (&["a", "c"], "b")] {
-            let names: Vec<_> = lost.iter().map(|&it| it.to_owned()).collect();
+            let names: Vec<_> = lost.iter().map(|&name| name.to_owned()).collect();
             let (gone, survivors) = split(peers(), &[], &names).unwrap();
             assert_eq!(gone.len(), lost.len());
             assert_eq!(last_removed(&survivors).unwrap().node_id, expected);

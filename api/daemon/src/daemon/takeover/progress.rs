@@ -213,10 +213,10 @@ pub(super) fn leftovers(storage: &NodeStorage) -> Vec<PathBuf> {
     let paths = entries.flatten().map(|entry| entry.path());
     let mut copies: Vec<_> = paths.filter(|path| path.is_dir()).collect();
     copies.sort_by_key(|path| {
-        let time = path.to_str().and_then(|it| it.rsplit_once('-'));
-        time.and_then(|it| it.1.parse::<u64>().ok())
+        let time = path.to_str().and_then(|text| text.rsplit_once('-'));
+        time.and_then(|pair| pair.1.parse::<u64>().ok())
     });
-    copies.extend(last_log(storage).and_then(|it| it.path().map(Path::to_owned)));
+    copies.extend(last_log(storage).and_then(|log| log.path().map(Path::to_owned)));
     copies
 }
 
@@ -227,7 +227,7 @@ fn last_log(storage: &NodeStorage) -> Option<LastLog> {
 
 /// Removes all copies and the progress record.
 pub(super) fn wipe(storage: &NodeStorage) -> io::Result<()> {
-    last_log(storage).map_or(Ok(()), |it| it.remove())?;
+    last_log(storage).map_or(Ok(()), |log| log.remove())?;
     remove_tree(&directory(storage))?;
     File::open(storage.root.path())?.sync_all()
 }

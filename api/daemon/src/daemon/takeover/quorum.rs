@@ -59,7 +59,7 @@ fn awaited_managers(state: &State, now: OffsetDateTime) -> Option<String> {
     };
     let awaited = state.nodes().filter(|node| is_awaited(node));
     let awaited: Vec<_> = awaited.map(|node| hostname(node)).collect();
-    let voters = state.nodes().filter(|it| it.manager_status.is_some());
+    let voters = state.nodes().filter(|node| node.manager_status.is_some());
     // After a recovery, any missing manager may hold a newer state from the earlier attempt. If
     // this cluster accepted changes, one of the two histories would have to be discarded.
     let is_recovered = state.cluster()?.incarnation > FIRST_INCARNATION;

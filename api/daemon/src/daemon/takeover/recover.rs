@@ -83,11 +83,11 @@ impl Daemon {
         if view.state == LocalNodeState::Locked || self.is_move_locked() {
             return Err(ClusterError::Locked);
         }
-        let progress = progress.filter(|it| self.is_part_of(it));
+        let progress = progress.filter(|progress| self.is_part_of(progress));
         let progress = progress.ok_or_else(|| refused("no move is in progress on this host"))?;
         let split = peers::split(self.peers(&progress), &progress.former_peers, &names);
         let (lost, survivors) = split.map_err(refused)?;
-        if lost.is_empty() || lost.iter().any(|it| it.node_id == progress.node_id) {
+        if lost.is_empty() || lost.iter().any(|peer| peer.node_id == progress.node_id) {
             return Err(refused("name at least one lost manager, and not this host"));
         }
         let recovery = Recovery {
@@ -111,8 +111,8 @@ impl Daemon {
         names: Vec<String>,
     ) -> Result<Vec<String>, ClusterError> {
         let recovery = self.prepare_recovery(Actor::default(), names).await?;
-        let removal = |it: &Peer| {
-            let (name, id) = (&it.hostname, &it.node_id);
+        let removal = |peer: &Peer| {
+            let (name, id) = (&peer.hostname, &peer.node_id);
             format!("remove manager {name} ({id}) from the swarm")
         };
         Ok(recovery.lost.iter().map(removal).collect())
@@ -158,7 +158,7 @@ impl Daemon {
             Control::Inactive | Control::Locked { .. } | Control::Error => {}
         }
         let is_joining =
-            (self.context.storage.node_file()).is_ok_and(|it| it.phase() != Phase::Member);
+            (self.context.storage.node_file()).is_ok_and(|file| file.phase() != Phase::Member);
         match Progress::read(&self.context.storage) {
             Ok(Some(progress)) if is_joining => Some(progress),
             _ => {
@@ -229,7 +229,7 @@ impl Recovery {
     }
 
     fn is_lost(&self, node_id: &str) -> bool {
-        self.lost.iter().any(|it| it.node_id == node_id)
+        self.lost.iter().any(|peer| peer.node_id == node_id)
     }
 
     /// Returns one of `peers`, other than this host, that runs one of these kinds of manager.
@@ -254,7 +254,7 @@ impl Recovery {
         );
         let trust =
             Arc::new(Keys::public_trust(&context.storage.root.swarm(), context.clock.now())?.0);
-        let others = peers.iter().filter(|it| it.node_id != file.node_id);
+        let others = peers.iter().filter(|peer| peer.node_id != file.node_id);
         let probes = others.map(async |peer| {
             let node = (&*peer.addr, Some(&*peer.node_id));
             let (kind, incarnation) =
@@ -287,19 +287,20 @@ impl Recovery {
             if let Some(peer) = self.find_among(&self.survivors, &STOCK_MANAGER).await? {
                 return Ok(Outcome::Pending(run_there(peer)));
             }
-            let mut others = self.survivors.iter().filter(|it| it.node_id != *own_id);
-            if let Some(peer) = others.find(|it| it.node_id == *first) {
+            let mut others = self.survivors.iter().filter(|peer| peer.node_id != *own_id);
+            if let Some(peer) = others.find(|peer| peer.node_id == *first) {
                 return Ok(Outcome::Pending(run_there(peer)));
             }
         }
         // 2. Restore the quorum if the lost managers were the only other voters.
         let mut voters = manager.raft.members();
-        voters.retain(|it| it.voter && it.node_id != *own_id);
-        let is_alone = !voters.is_empty() && voters.iter().all(|it| self.is_lost(&it.node_id));
+        voters.retain(|member| member.voter && member.node_id != *own_id);
+        let is_alone =
+            !voters.is_empty() && voters.iter().all(|member| self.is_lost(&member.node_id));
         if is_alone || self.daemon.view().is_left_behind() {
             let found = self.find_with_incarnation(&self.survivors, &[Controller::Waxseal]);
             if let Some((peer, incarnation)) = found.await? {
-                let own = manager.read(|state| state.cluster().map(|it| it.incarnation));
+                let own = manager.read(|state| state.cluster().map(|cluster| cluster.incarnation));
                 // If the incarnations match, the peer is in this cluster. It joined after this
                 // manager last heard from a leader.
                 return Ok(Outcome::Pending(if own == Some(incarnation) {
@@ -331,7 +332,7 @@ impl Recovery {
             ));
         }
         // With a quorum, this host may have learned of a freeze, or may start Docker's manager.
-        if manager.read(|state| state.takeover().is_some_and(|it| *it != takeover)) {
+        if manager.read(|state| state.takeover().is_some_and(|other| *other != takeover)) {
             return Ok(Outcome::Pending("the move has advanced".to_owned()));
         } else if first == own_id {
             let text = "this host's Docker Engine is becoming a manager; try again afterward";
@@ -341,7 +342,7 @@ impl Recovery {
         let voters = self
             .survivors
             .iter()
-            .filter(|peer| voters.iter().any(|it| it.node_id == peer.node_id));
+            .filter(|peer| voters.iter().any(|member| member.node_id == peer.node_id));
         for peer in voters.filter(|_| takeover.is_frozen()) {
             let found = self.find_among(std::slice::from_ref(peer), &[Controller::Waxseal]);
             if found.await?.is_none() {
@@ -367,7 +368,8 @@ impl Recovery {
 
     fn next_removal(&self, manager: &Manager) -> Option<Op> {
         let mut lost = self.lost.iter();
-        let node = manager.read(|state| lost.find_map(|it| state.node(&it.node_id).cloned()))?;
+        let node =
+            manager.read(|state| lost.find_map(|peer| state.node(&peer.node_id).cloned()))?;
         let (node_id, mut spec) = (node.id.clone(), node.spec().clone());
         if spec.desired_role() == NodeRole::Worker {
             return Some(Op::RemoveNode(RemoveNode {
@@ -405,7 +407,7 @@ impl Recovery {
         }
         let running = [Controller::Docker, Controller::Waxseal];
         let running = self.find_among(&self.survivors, &running).await?;
-        let last = peers::last_removed(&self.survivors).filter(|it| it.node_id != *own_id);
+        let last = peers::last_removed(&self.survivors).filter(|peer| peer.node_id != *own_id);
         for peer in &self.survivors {
             if running.is_none() && peer.is_silent().await {
                 return Ok(Outcome::Pending(run_there(peer)));
@@ -471,7 +473,7 @@ impl Recovery {
         let first = self
             .survivors
             .iter()
-            .find(|it| it.node_id == progress.first_id);
+            .find(|peer| peer.node_id == progress.first_id);
         if let Some(peer) = self
             .find_among(&self.survivors, &STOCK_MANAGER)
             .await?
@@ -494,9 +496,10 @@ impl Recovery {
         }
         let canceled = async {
             let progress = Progress::read(&daemon.context.storage)?;
-            let files = |it: &Progress| StockFiles::new(&it.engine_dir);
-            let is_stuck =
-                |it: &Progress| it.step() == Step::Returning && !files(it).has_snapshot();
+            let files = |progress: &Progress| StockFiles::new(&progress.engine_dir);
+            let is_stuck = |progress: &Progress| {
+                progress.step() == Step::Returning && !files(progress).has_snapshot()
+            };
             if let Some(mut progress) = progress.filter(is_stuck) {
                 self.gate.forget();
                 progress.save(&daemon.context.storage, Step::Taken)?;

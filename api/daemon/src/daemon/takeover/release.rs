@@ -47,7 +47,7 @@ pub(super) fn prepare(
         StockFiles::new(&progress.engine_dir),
     );
     let authority = authority(state, context.clock.now())?;
-    let exported = convert::export(state).map_err(|it| as_error(&it))?;
+    let exported = convert::export(state).map_err(|finding| as_error(&finding))?;
     let node = (exported.store.objects(Kind::Node)).find(|(id, _)| *id == file.node_id);
     let node = Node::decode(node.ok_or("this node was removed")?.1)?;
     files.clear_raft()?;
@@ -107,7 +107,7 @@ async fn send_final_state(
     }
     let (path, key) = (final_state_path(storage), activity.key());
     let read = || fs::read(&path).map(|sealed| FirstSnapshot::open(&sealed, key.as_ref()));
-    let snapshot = block_in_place(read).map_err(|it| format!("{}: {it}", path.display()))?;
+    let snapshot = block_in_place(read).map_err(|error| format!("{}: {error}", path.display()))?;
     activity.set_locked(snapshot.is_none() && key.is_none());
     let snapshot = snapshot.ok_or_else(|| format!("{} is damaged", path.display()))?;
     if let Some(pipe) = handover.accept()? {

@@ -53,9 +53,9 @@ fn texts(paths: Vec<PathBuf>) -> Vec<String> {
 fn awaited(mut peers: Vec<Peer>, status: &TakeoverStatus) -> Vec<Peer> {
     let has_moved = [Phase::Taken, Phase::Returned].contains(&status.phase);
     let nodes = status.nodes.iter();
-    let managers = nodes.filter(|it| it.role == NodeRole::Manager);
-    let pending = managers.filter(|it| !has_moved || it.progress != MoveState::Done);
-    let pending: Vec<_> = pending.map(|it| &it.id).collect();
+    let managers = nodes.filter(|node| node.role == NodeRole::Manager);
+    let pending = managers.filter(|node| !has_moved || node.progress != MoveState::Done);
+    let pending: Vec<_> = pending.map(|node| &node.id).collect();
     let is_unknown = status.nodes.is_empty() && status.phase != Phase::None;
     peers.retain(|peer| is_unknown || pending.contains(&&peer.node_id));
     peers
@@ -94,7 +94,9 @@ impl Takeover for DaemonCluster {
             }
             _ => None,
         };
-        let peers = progress.map(|it| daemon.peers(&it)).unwrap_or_default();
+        let peers = progress
+            .map(|progress| daemon.peers(&progress))
+            .unwrap_or_default();
         let silent = describe_silent(&awaited(peers, &status)).await;
         Ok(TakeoverStatus {
             activity: report.text.clone(),
@@ -257,7 +259,7 @@ impl Daemon {
             let is_outside = force
                 && !self.context.has_vote_request()
                 && (self.context.storage.node_file())
-                    .is_ok_and(|it| it.phase() == node_file::Phase::JoiningRaft);
+                    .is_ok_and(|file| file.phase() == node_file::Phase::JoiningRaft);
             let can_cancel = |progress: &Progress| match progress.step() {
                 Step::Waiting => true,
                 Step::Stopping => is_outside && has_failed,
@@ -265,7 +267,7 @@ impl Daemon {
                 Step::Returning | Step::Returned => false,
             };
             let progress = Progress::read(&self.context.storage).map_err(internal)?;
-            let progress = progress.filter(|it| can_cancel(it) && self.is_moving());
+            let progress = progress.filter(|progress| can_cancel(progress) && self.is_moving());
             progress
                 .ok_or_else(|| refused("it's too late to cancel; run `waxseal takeover status`"))
         };
@@ -289,8 +291,9 @@ impl Daemon {
                 withdrawn => {
                     // The engine may now manage a different swarm.
                     let info = api.info().await;
-                    let is_same = info.is_ok_and(|it| it.swarm.node_id == progress.node_id)
-                        && (api.created_at().await).is_ok_and(|it| progress.is_same_swarm(&it));
+                    let is_same = info.is_ok_and(|info| info.swarm.node_id == progress.node_id)
+                        && (api.created_at().await)
+                            .is_ok_and(|created_at| progress.is_same_swarm(&created_at));
                     if !(is_same || is_demoted || force) {
                         return Err(refused(OTHER_SWARM));
                     }

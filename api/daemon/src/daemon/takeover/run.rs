@@ -97,7 +97,7 @@ impl Run {
                     .context
                     .storage
                     .node_file()
-                    .is_ok_and(|it| it.phase() == Phase::Member)
+                    .is_ok_and(|file| file.phase() == Phase::Member)
             {
                 return Beginning::Resume;
             }
@@ -129,7 +129,9 @@ impl Run {
             Arc::new(Keys::public_trust(&context.storage.root.swarm(), context.clock.now())?.0);
         let mut others = file.managers.clone();
         add_addresses(&mut others, peers);
-        let others = others.iter().filter(|it| it.node_id != file.node_id);
+        let others = others
+            .iter()
+            .filter(|manager| manager.node_id != file.node_id);
         let probes = others.map(async |other| {
             let node = (&*other.addr, Some(&*other.node_id));
             let found = probe(node, &file.cluster_id, &trust, &context.clock).await;
@@ -188,7 +190,7 @@ impl Run {
             && self
                 .probe_others(&progress.peers)
                 .await
-                .is_ok_and(|it| it.is_empty())
+                .is_ok_and(|peers| peers.is_empty())
     }
 
     async fn offer_or_stop(&self, progress: &mut Progress) -> Result<Option<State>, AnyError> {
@@ -204,7 +206,7 @@ impl Run {
         // A manager that was removed stops serving before it erases its log.
         let is_stopping = async || {
             let swarm = api.info().await.map(|info| info.swarm);
-            swarm.is_ok_and(|it| it.local_node_state == "active" && !it.control_available)
+            swarm.is_ok_and(|swarm| swarm.local_node_state == "active" && !swarm.control_available)
         };
         if self.has_node_files() && (!files.has_log()? || local.is_err() && is_stopping().await) {
             self.activity
@@ -212,7 +214,7 @@ impl Run {
             // Find out now whether the operator must supply the unlock key.
             return self.open_keys().map(|_| None);
         }
-        let local = local.map_err(|it| as_error(&it))?;
+        let local = local.map_err(|finding| as_error(&finding))?;
         let created_at = api.created_at().await?;
         if local.node_id != progress.node_id || !progress.is_same_swarm(&created_at) {
             return Err(OTHER_SWARM.into());
@@ -270,7 +272,7 @@ impl Run {
         let trust = keys
             .trust(now)
             .ok()
-            .filter(|it| it.pem() == roots.as_bytes())?;
+            .filter(|bundle| bundle.pem() == roots.as_bytes())?;
         let credentials = keys.credentials(&trust, now).ok()?;
         let is_current = keys.unlock_key() == self.activity.key().as_ref()
             && credentials.identity().not_after > now;
@@ -379,14 +381,18 @@ impl Run {
         );
         let (imported, offers) = import(stock, now)?;
         let mut state = unblocked(imported)?;
-        let managers = state.nodes().filter(|it| it.role() == NodeRole::Manager);
+        let managers = state
+            .nodes()
+            .filter(|node| node.role() == NodeRole::Manager);
         // A lost host may never have confirmed.
         let managers =
-            managers.filter(|it| !progress.replaces_leader || offers.contains_key(&it.id));
+            managers.filter(|node| !progress.replaces_leader || offers.contains_key(&node.id));
         let names = managers.map(|node| (&*node.id, hostname(node)));
         let mut successors = self.successors(names, &offers, &keys.trust(now)?)?;
         let raft = keys.file().raft.as_ref().ok_or(MemberError::NoRaftKeys)?;
-        let own = successors.iter_mut().find(|it| it.node_id == file.node_id);
+        let own = successors
+            .iter_mut()
+            .find(|successor| successor.node_id == file.node_id);
         own.ok_or("this node is no longer a manager")?
             .manager_status = Some(ManagerStatus {
             raft_id: raft.raft_id,
@@ -420,7 +426,7 @@ impl Run {
         // As the group shrinks, an offline manager would cost Docker its quorum.
         let running = self.probe_others(&progress.peers).await?;
         let is_running = |id: &str| running.iter().any(|(it, _)| it.node_id == id);
-        if let Some(offline) = others.iter().find(|it| !is_running(&it.node_id)) {
+        if let Some(offline) = others.iter().find(|member| !is_running(&member.node_id)) {
             return Err(format!("Docker's manager at {} doesn't respond", offline.addr).into());
         }
         self.activity.switching("stopping Docker's managers");

@@ -48,22 +48,24 @@ pub(super) fn stock_nodes(
     own_id: &str,
     offers: Option<&BTreeMap<String, Vec<u8>>>,
 ) -> Vec<TakeoverNode> {
-    sorted(nodes.iter().map(|it| {
-        let progress = match (offers, &it.status.state) {
-            (_, docker::NodeState::Down) if offers.is_some() || !it.is_manager() => MoveState::Down,
-            (Some(offers), _) if it.is_manager() && !offers.contains_key(&it.id) => {
+    sorted(nodes.iter().map(|other| {
+        let progress = match (offers, &other.status.state) {
+            (_, docker::NodeState::Down) if offers.is_some() || !other.is_manager() => {
+                MoveState::Down
+            }
+            (Some(offers), _) if other.is_manager() && !offers.contains_key(&other.id) => {
                 MoveState::Unconfirmed
             }
             (Some(_), _) => MoveState::Waiting,
-            (None, docker::NodeState::Ready) if it.is_reachable() || !it.is_manager() => {
+            (None, docker::NodeState::Ready) if other.is_reachable() || !other.is_manager() => {
                 MoveState::Done
             }
             (None, _) => MoveState::Moving,
         };
         node(
-            &it.id,
-            &it.description.hostname,
-            it.is_manager(),
+            &other.id,
+            &other.description.hostname,
+            other.is_manager(),
             own_id,
             progress,
         )
@@ -72,19 +74,23 @@ pub(super) fn stock_nodes(
 
 /// Describes a Waxseal cluster's nodes after a takeover, or before the way back.
 pub(super) fn member_nodes(state: &State, own_id: &str, goes_back: bool) -> Vec<TakeoverNode> {
-    let describe = |it: &Node| {
-        let is_manager = it.role() == NodeRole::Manager;
-        let progress = match it.status().state() {
-            _ if awaits_own_engine(it) => MoveState::Moving,
+    let describe = |each: &Node| {
+        let is_manager = each.role() == NodeRole::Manager;
+        let progress = match each.status().state() {
+            _ if awaits_own_engine(each) => MoveState::Moving,
             NodeState::Down => MoveState::Down,
-            _ if goes_back && state.unconfirmed_managers().any(|other| other.id == it.id) => {
+            _ if goes_back
+                && state
+                    .unconfirmed_managers()
+                    .any(|other| other.id == each.id) =>
+            {
                 MoveState::Unconfirmed
             }
             _ if goes_back => MoveState::Waiting,
-            NodeState::Ready if is_reachable(it) || !is_manager => MoveState::Done,
+            NodeState::Ready if is_reachable(each) || !is_manager => MoveState::Done,
             _ => MoveState::Moving,
         };
-        node(&it.id, hostname(it), is_manager, own_id, progress)
+        node(&each.id, hostname(each), is_manager, own_id, progress)
     };
     sorted(state.nodes().map(|node| describe(node)))
 }

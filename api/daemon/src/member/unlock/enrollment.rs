@@ -205,7 +205,7 @@ fn next_secret(
     proposed: &mut Option<UnlockKey>,
     recorded: Option<&UnlockKey>,
 ) -> Result<UnlockKey, PeersError> {
-    let is_pending = |secret: &UnlockKey| recorded.is_some_and(|it| it != secret);
+    let is_pending = |secret: &UnlockKey| recorded.is_some_and(|key| key != secret);
     let secret = match proposed.take().filter(is_pending) {
         Some(secret) => secret,
         None => {

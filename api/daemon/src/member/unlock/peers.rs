@@ -122,14 +122,14 @@ impl DaemonContext {
         let channel = connect_without_certificate(&tls, &node.cluster_id, addr).await?;
         let manager = channel
             .server()
-            .map(|it| ManagerAddress::new(&it.node_id, addr));
+            .map(|identity| ManagerAddress::new(&identity.node_id, addr));
         self.add_managers(manager.into_iter().collect())
     }
 
     fn add_managers(&self, mut added: Vec<ManagerAddress>) -> Result<(), PeersError> {
         let node = self.storage.node_file()?;
-        added.retain(|it| {
-            it.node_id != node.node_id && !node.other_managers().contains(&it.address)
+        added.retain(|manager| {
+            manager.node_id != node.node_id && !node.other_managers().contains(&manager.address)
         });
         if !added.is_empty() {
             self.storage.change_node_file(|file| {

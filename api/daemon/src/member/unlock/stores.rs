@@ -274,7 +274,7 @@ impl LocalManager {
 /// Syncs a regular file and its directory, unless the daemon can't access or sync them.
 fn sync_file(disk: &dyn Disk, path: &Path) -> Result<(), NotStored> {
     use io::ErrorKind::{InvalidInput, PermissionDenied, ReadOnlyFilesystem};
-    let Some(target) = path.canonicalize().ok().filter(|it| it.is_file()) else {
+    let Some(target) = path.canonicalize().ok().filter(|path| path.is_file()) else {
         return Ok(());
     };
     let synced = disk

@@ -79,7 +79,7 @@ impl Issued {
 }
 
 fn list(values: &mut Vec<String>, value: &str) {
-    if values.len() < MAX_LISTED && !values.iter().any(|it| it == value) {
+    if values.len() < MAX_LISTED && !values.iter().any(|item| item == value) {
         values.push(value.to_owned());
     }
 }

@@ -82,7 +82,9 @@ impl identities_server::Identities for IdentitiesService {
             identities.sign_batch(&node_id, &request.get_ref().requests)
         });
         let signed = signing.await.map_err(|_| not_leader())?;
-        signed.map(Response::new).map_err(|it| refusal_status(&it))
+        signed
+            .map(Response::new)
+            .map_err(|refusal| refusal_status(&refusal))
     }
 
     async fn report(
@@ -154,15 +156,16 @@ impl Identities {
                 .view
                 .borrow()
                 .as_ref()
-                .map(|it| it.service_signals.clone());
+                .map(|view| view.service_signals.clone());
             let view = complete_view(loaded.view.clone(), state, signals.unwrap_or_default());
-            let subjects = (requests.iter()).map(|it| state.identity_subject(node_id, &it.task_id));
+            let subjects =
+                (requests.iter()).map(|request| state.identity_subject(node_id, &request.task_id));
             Ok::<_, Refusal>((loaded, view, subjects.collect::<Vec<_>>()))
         })?;
         // 4. Sign. One task's failure doesn't affect the others.
         let identities = requests.iter().zip(subjects).map(|(request, subject)| {
-            let signed =
-                subject.and_then(|it| self.sign_one(&loaded.signer, &it, node_id, request));
+            let signed = subject
+                .and_then(|subject| self.sign_one(&loaded.signer, &subject, node_id, request));
             signed.unwrap_or_else(|refusal| SignedIdentity {
                 refusal: refusal.to_string(),
                 ..SignedIdentity::default()

@@ -107,7 +107,7 @@ impl RaftService {
     fn check_record(&self, identity: &NodeIdentity) -> Result<(), Status> {
         let trust = &self.replica.trust;
         let leader = trust.leader();
-        let is_joining = !self.replica.with_quorum(|it| it.includes_me());
+        let is_joining = !self.replica.with_quorum(|quorum| quorum.includes_me());
         let decided = self.core.read(|state| {
             // A joining manager replays old records, and an older cluster has no history.
             let may_be_missed = (is_joining || !history::exists(state))
@@ -128,7 +128,7 @@ impl RaftService {
         let newer = self.replica.trust.newer_managers();
         let is_newer_voter = newer
             .iter()
-            .any(|it| it.voter_id == from && it.node_id == node_id);
+            .any(|manager| manager.voter_id == from && manager.node_id == node_id);
         let membership = self.replica.membership();
         let other = || Status::failed_precondition("the Raft ID belongs to another node");
         match membership.get_node(&from) {

@@ -40,7 +40,7 @@ impl Replica {
             .trust
             .newer_managers()
             .into_iter()
-            .map(|it| (it.node_id, it.addr));
+            .map(|manager| (manager.node_id, manager.addr));
         members
             .chain(newer)
             .filter(|(_, addr)| !addr.is_empty())
@@ -51,12 +51,12 @@ impl Replica {
     /// this one is no longer a voter.
     pub fn missed_its_demotion(&self) -> bool {
         let id = &self.me.node_id;
-        let was_removed = self.members().iter().all(|it| it.node_id != *id);
+        let was_removed = self.members().iter().all(|member| member.node_id != *id);
         let state = self.trust.state.read();
         // After a restart, this manager's state and the summary may both predate its promotion.
         let was_manager = state
             .node(id)
-            .is_some_and(|it| it.role() == NodeRole::Manager);
+            .is_some_and(|node| node.role() == NodeRole::Manager);
         let newer = self.trust.newer(&state);
         (was_manager || was_removed)
             && !self.trust.has_leader()
@@ -70,7 +70,7 @@ impl Replica {
         let learned = self.trust.learned.lock();
         let is_needed = learned
             .leaderless_since
-            .is_some_and(|it| it.elapsed() >= OUTAGE);
+            .is_some_and(|at| at.elapsed() >= OUTAGE);
         known.retain(|(id, _)| is_needed && learned.overdue.contains_key(id));
         known
     }
@@ -115,7 +115,8 @@ impl Replica {
     /// the manager at `addr`. That state can even be from before `--force-new-cluster`.
     pub(crate) async fn exchange_before_joining(&self, addr: &str) {
         let members = self.members();
-        let is_voter = (members.iter()).any(|it| it.raft_id == self.me.raft_id && it.voter);
+        let is_voter =
+            (members.iter()).any(|member| member.raft_id == self.me.raft_id && member.voter);
         if members.is_empty() || is_voter {
             return;
         }
@@ -190,7 +191,9 @@ impl Replica {
         let held = self.trust.tls.checkpoint();
         let mut request = HistoryRequest {
             cluster_id: self.me.cluster_id.clone(),
-            key: held.map(|it| it.key.clone()).unwrap_or_default(),
+            key: held
+                .map(|checkpoint| checkpoint.key.clone())
+                .unwrap_or_default(),
             clock: Some(self.clock_reading()),
             offer: None,
         };

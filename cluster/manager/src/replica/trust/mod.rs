@@ -94,7 +94,8 @@ impl Trust {
         };
         let own = history::checkpoint(&cluster);
         if is_current
-            || own.as_ref().map(|it| it.number) >= self.tls.checkpoint().map(|it| it.number)
+            || own.as_ref().map(|checkpoint| checkpoint.number)
+                >= self.tls.checkpoint().map(|checkpoint| checkpoint.number)
         {
             self.tls.set_issuer_rules(issuer_rules(&cluster));
             if let Some(own) = own {
@@ -106,7 +107,9 @@ impl Trust {
     /// Returns the managers of a newer state than this manager's, or none if it isn't behind.
     pub(crate) fn newer_managers(&self) -> Vec<TrustedManager> {
         let newer = self.newer(&self.state.read());
-        newer.map(|it| it.managers.clone()).unwrap_or_default()
+        newer
+            .map(|summary| summary.managers.clone())
+            .unwrap_or_default()
     }
 
     /// Returns whether a newer state lists this node as a manager, or `None` if there is none.
@@ -115,7 +118,7 @@ impl Trust {
             self.newer(state)?
                 .managers
                 .iter()
-                .any(|it| it.node_id == node_id),
+                .any(|manager| manager.node_id == node_id),
         )
     }
 
@@ -141,20 +144,22 @@ impl Trust {
     /// Returns the key that the trust history gives for a certificate that the state may lack.
     fn vouched_key(&self, state: &State, peer: &NodeIdentity) -> Option<ManagerKey> {
         let newer = self.newer(state);
-        let listed = newer.as_ref().and_then(|it| listed_key(it, peer));
-        let latest = newer.as_ref().map_or(position(state).0, |it| it.number);
+        let listed = newer.as_ref().and_then(|summary| listed_key(summary, peer));
+        let latest = newer
+            .as_ref()
+            .map_or(position(state).0, |summary| summary.number);
         let learned = self.learned.lock();
         let signer = learned
             .signers
             .get(&peer.node_id)
-            .filter(|it| it.1 >= latest);
-        let presented = signer.and_then(|it| it.0.iter().find(|key| has_serial(key, peer)));
+            .filter(|signer| signer.1 >= latest);
+        let presented = signer.and_then(|signer| signer.0.iter().find(|key| has_serial(key, peer)));
         listed.or(presented).cloned()
     }
 
     fn newer(&self, state: &State) -> Option<Arc<TrustSummary>> {
         let summary = self.learned.lock().summary.clone();
-        summary.filter(|it| (it.number, it.version) > position(state))
+        summary.filter(|summary| (summary.number, summary.version) > position(state))
     }
 
     /// Returns true if new connections are verified against this root.
@@ -191,9 +196,9 @@ impl Trust {
             record.is_none_or(|it| it.role() != NodeRole::Manager)
                 && summary.managers.iter().any(|it| it.node_id == own.node_id)
         });
-        let is_same_swarm = state.cluster().is_some_and(|it| {
-            it.incarnation == summary.incarnation
-                || (is_joining && is_promoted_later && it.incarnation < summary.incarnation)
+        let is_same_swarm = state.cluster().is_some_and(|cluster| {
+            cluster.incarnation == summary.incarnation
+                || (is_joining && is_promoted_later && cluster.incarnation < summary.incarnation)
         });
         if !is_same_swarm {
             return;
@@ -237,7 +242,7 @@ impl Trust {
             .max(invalid_since);
         let window = state
             .cluster()
-            .map(|it| rejoin_window(it))
+            .map(|cluster| rejoin_window(cluster))
             .unwrap_or_default();
         u64::try_from(now.unix_timestamp() - since).is_ok_and(|away| away >= window.as_secs())
             && state.node_ca_expiration().is_none_or(|end| now <= end)
@@ -252,7 +257,7 @@ impl ManagerKeys for Trust {
             Some(record) => ![*key.as_bytes(), [0; _]].contains(&record.public_key),
             None => self
                 .vouched_key(&state, peer)
-                .is_some_and(|it| it.digest != key.as_bytes()),
+                .is_some_and(|manager_key| manager_key.digest != key.as_bytes()),
         }
     }
 
@@ -261,23 +266,24 @@ impl ManagerKeys for Trust {
         let Some(own) = self
             .tls
             .identity()
-            .filter(|it| it.cluster_id == peer.cluster_id)
+            .filter(|identity| identity.cluster_id == peer.cluster_id)
         else {
             return false;
         };
         let state = self.state.read();
         // 1. The newest known state must list the key, and this state must not reject it.
         let listed = match self.newer(&state) {
-            Some(summary) => listed_key(&summary, peer).map(|it| RecordedKey {
-                key: it.clone(),
+            Some(summary) => listed_key(&summary, peer).map(|manager_key| RecordedKey {
+                key: manager_key.clone(),
                 valid_until: i64::MAX,
                 is_from_past_issuer: false,
             }),
             None => history::manager_keys(&state, &peer.node_id, now)
                 .into_iter()
-                .find(|it| has_serial(&it.key, peer)),
+                .find(|key| has_serial(&key.key, peer)),
         };
-        let Some(listed) = listed.filter(|it| it.key.digest == key.as_bytes()) else {
+        let Some(listed) = listed.filter(|recorded_key| recorded_key.key.digest == key.as_bytes())
+        else {
             return false;
         };
         if self.admit(&state, peer, Call::Connect, true) != Admission::Accept {
@@ -292,7 +298,7 @@ impl ManagerKeys for Trust {
         if !learned
             .clocks
             .get(&peer.node_id)
-            .is_some_and(|it| self.agrees_with(*it))
+            .is_some_and(|clock| self.agrees_with(*clock))
         {
             learned.needs_clocks = true;
             return false;
@@ -302,16 +308,16 @@ impl ManagerKeys for Trust {
         }
         // 3. After the return window, it needs approval, which requires a leader. Without one,
         //    accept it if it could sign its own certificate anyway, or if we were away too.
-        let root = state.cluster().and_then(|it| it.root_ca.as_ref());
+        let root = state.cluster().and_then(|cluster| cluster.root_ca.as_ref());
         let has_signing_key =
-            !listed.is_from_past_issuer && root.is_some_and(|it| !it.ca_key.is_empty());
+            !listed.is_from_past_issuer && root.is_some_and(|root| !root.ca_key.is_empty());
         if !has_signing_key && now <= own.not_after {
             learned.overdue.insert(peer.node_id.clone(), peer.serial);
             return false;
         }
         let is_needed = learned
             .leaderless_since
-            .is_some_and(|it| it.elapsed() >= OUTAGE);
+            .is_some_and(|at| at.elapsed() >= OUTAGE);
         learned.admitted.extend(is_needed.then_some(peer.serial));
         is_needed
     }
@@ -334,16 +340,18 @@ pub(crate) fn may_have_missed_certificate(
 
 /// Returns the state's history number and version, which show which of two managers is behind.
 fn position(state: &State) -> (u64, u64) {
-    let history = state.cluster().and_then(|it| it.trust_history.as_ref());
-    (history.map_or(0, |it| it.number), state.version())
+    let history = state
+        .cluster()
+        .and_then(|cluster| cluster.trust_history.as_ref());
+    (history.map_or(0, |history| history.number), state.version())
 }
 
 fn listed_key<'a>(summary: &'a TrustSummary, peer: &NodeIdentity) -> Option<&'a ManagerKey> {
     let manager = summary
         .managers
         .iter()
-        .find(|it| it.node_id == peer.node_id)?;
-    manager.keys.iter().find(|it| has_serial(it, peer))
+        .find(|manager| manager.node_id == peer.node_id)?;
+    manager.keys.iter().find(|key| has_serial(key, peer))
 }
 
 fn has_serial(key: &ManagerKey, peer: &NodeIdentity) -> bool {

@@ -47,7 +47,11 @@ fn cluster() -> State {
     run(&mut state, Op::StartNetworks(start)).unwrap();
     run(&mut state, create_worker("w1")).unwrap();
     for name in ["shop_net", "bank_net", "proxy"] {
-        run(&mut state, create_network(name, |it| it.attachable = true)).unwrap();
+        run(
+            &mut state,
+            create_network(name, |spec| spec.attachable = true),
+        )
+        .unwrap();
     }
     for name in ["shop_pw", "bank_pw", "global"] {
         run(&mut state, create_secret(name, name, b"data")).unwrap();
@@ -105,7 +109,7 @@ fn container(spec: &mut ServiceSpec) -> &mut ContainerSpec {
 /// Adds a network, which replaces `none`.
 fn join<'a>(spec: &'a mut ServiceSpec, network: &str) -> &'a mut NetworkAttachmentConfig {
     let networks = &mut task(spec).networks;
-    networks.retain(|it| it.target != "none");
+    networks.retain(|network| network.target != "none");
     networks.push(NetworkAttachmentConfig {
         target: network.into(),
         ..NetworkAttachmentConfig::default()
@@ -114,7 +118,9 @@ fn join<'a>(spec: &'a mut ServiceSpec, network: &str) -> &'a mut NetworkAttachme
 }
 
 fn publish(spec: &mut ServiceSpec, published_port: u32) -> &mut PortConfig {
-    task(spec).networks.retain(|it| it.target != "none");
+    task(spec)
+        .networks
+        .retain(|network| network.target != "none");
     let ports = &mut spec.endpoint.get_or_insert_default().ports;
     ports.push(PortConfig {
         target_port: 80,
@@ -230,7 +236,7 @@ fn follow(state: &mut State, commands: &str) -> Result<Applied, Refusal> {
                         "stack" => &mut policy.stacks,
                         _ => &mut policy.services,
                     };
-                    names.retain(|it| it != value);
+                    names.retain(|name| name != value);
                     names.extend((!is_removal).then(|| value.to_owned()));
                 }
                 Op::SetUsePolicy(SetUsePolicy {
@@ -253,7 +259,9 @@ fn confine<'a>(
     flags: impl Iterator<Item = (&'a str, &'a str)>,
     is_removal: bool,
 ) -> Result<Op, Refusal> {
-    let old = state.confinement(stack).map(|it| Confinement::clone(it));
+    let old = state
+        .confinement(stack)
+        .map(|stack| Confinement::clone(stack));
     let mut confinement = old.unwrap_or_else(|| without_grants(stack));
     let grants = flags.map(|(kind, value)| StackGrant::parse(kind, value));
     let grants = grants.collect::<Result<Vec<_>, _>>()?;

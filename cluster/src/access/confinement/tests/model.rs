@@ -94,7 +94,10 @@ impl Model {
                 self.granted.remove(&object);
             }
             Step::SetPolicy(object, Some((ref stacks, ref services))) => {
-                let names = stacks.iter().chain(services).map(|it| it.to_lowercase());
+                let names = stacks
+                    .iter()
+                    .chain(services)
+                    .map(|name| name.to_lowercase());
                 self.granted.insert(object, names.collect());
             }
             Step::Confine(stack) => _ = self.confined.insert(stack.into()),
@@ -113,10 +116,10 @@ impl Model {
             references::task_specs(service).map(|spec| (service.id.as_str(), spec))
         });
         let live = state.tasks().filter(|task| !references::is_final(task));
-        let tasks = live.map(|it| (it.service_id.as_str(), &**it.spec.as_ref().unwrap()));
+        let tasks = live.map(|task| (task.service_id.as_str(), &**task.spec.as_ref().unwrap()));
         for (service, spec) in services.chain(tasks) {
             let is_used = |object: &Object| {
-                references::payloads_of(spec).any(|it| (it.kind, it.id) == *object)
+                references::payloads_of(spec).any(|other| (other.kind, other.id) == *object)
             };
             for object in existing(state).filter(is_used) {
                 prop_assert!(self.allows(object, service), "{service} has {object:?}");
@@ -129,7 +132,7 @@ impl Model {
 fn existing(state: &State) -> impl Iterator<Item = Object> {
     let all = OBJECTS
         .iter()
-        .flat_map(|it| [(Kind::Secret, *it), (Kind::Config, *it)]);
+        .flat_map(|name| [(Kind::Secret, *name), (Kind::Config, *name)]);
     all.filter(|(kind, id)| state.payload(PayloadId::new(*kind, id)).is_some())
 }
 
@@ -161,8 +164,8 @@ fn op(step: &Step, state: &State, planned: &mut Vec<Op>) -> Option<Op> {
             object_id: id.into(),
             is_config: kind == Kind::Config,
             policy: names.as_ref().map(|(stacks, services)| UsePolicy {
-                stacks: stacks.iter().map(|it| (*it).into()).collect(),
-                services: services.iter().map(|it| (*it).into()).collect(),
+                stacks: stacks.iter().map(|stack| (*stack).into()).collect(),
+                services: services.iter().map(|service| (*service).into()).collect(),
             }),
             expected_version: 0,
         }),
@@ -185,7 +188,7 @@ fn op(step: &Step, state: &State, planned: &mut Vec<Op>) -> Option<Op> {
 
 fn is_referenced(state: &State, object: Object) -> bool {
     let mut specs = state.tasks().filter_map(|task| task.spec.as_deref());
-    specs.any(|spec| references::payloads_of(spec).any(|it| (it.kind, it.id) == object))
+    specs.any(|spec| references::payloads_of(spec).any(|other| (other.kind, other.id) == object))
 }
 
 fn play(steps: &[(Step, bool)]) -> Result<(), TestCaseError> {
@@ -221,7 +224,7 @@ fn play(steps: &[(Step, bool)]) -> Result<(), TestCaseError> {
         if let Step::Deploy(service, used) = step {
             let is_granted = used.iter().all(|(object, claimed)| {
                 claimed.is_none_or(|name| name == object.1)
-                    && existing(&state).any(|it| it == *object)
+                    && existing(&state).any(|other| other == *object)
                     && model.allows(*object, service)
             });
             prop_assert_eq!(outcome.is_ok(), is_permitted && is_granted, "{:?}", step);

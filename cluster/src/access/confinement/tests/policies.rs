@@ -12,8 +12,8 @@ use crate::{
 };
 
 fn using(service: &str, kind: Kind, name: &str) -> Op {
-    create(spec(service, |it| {
-        attach(it, PayloadId::new(kind, name), name)
+    create(spec(service, |spec| {
+        attach(spec, PayloadId::new(kind, name), name)
     }))
 }
 
@@ -45,8 +45,8 @@ fn a_foreign_secret_looks_like_a_missing_one() {
         ("bank_pw", "shop_pw"),
         ("bank_pw", "wrong"),
     ] {
-        let op = create(spec("shop_web", |it| {
-            attach(it, PayloadId::secret(id), name)
+        let op = create(spec("shop_web", |spec| {
+            attach(spec, PayloadId::secret(id), name)
         }));
         assert_eq!(
             rejected(&mut confined(), op.clone()),
@@ -177,7 +177,7 @@ fn releasing_a_stack_does_not_expose_its_secrets() {
     }
     run(
         &mut state,
-        create(spec("shop_web", |it| _ = publish(it, 22))),
+        create(spec("shop_web", |spec| _ = publish(spec, 22))),
     )
     .unwrap();
 }
@@ -187,9 +187,9 @@ fn a_failing_task_rolls_back_only_the_secrets_of_its_own_stack() {
     for (secret, expected) in [("shop_pw", 1), ("global", 2)] {
         let mut state = confined();
         follow(&mut state, "waxseal secret allow global --stack shop").unwrap();
-        let web = spec("shop_web", |it| {
-            attach(it, PayloadId::secret(secret), secret);
-            let labels = &mut it.annotations.as_mut().unwrap().labels;
+        let web = spec("shop_web", |spec| {
+            attach(spec, PayloadId::secret(secret), secret);
+            let labels = &mut spec.annotations.as_mut().unwrap().labels;
             labels.insert("waxseal.secrets.failure-action".into(), "rollback".into());
         });
         run(&mut state, create(web)).unwrap();

@@ -36,16 +36,16 @@ const PERMISSIONS: [&str; 11] = [
 ];
 const PROBES: [fn(&mut ServiceSpec); 11] = [
     |_| (),
-    |it| container(it).image = "redis:1".into(),
-    |it| container(it).image = "other:1".into(),
-    |it| _ = publish(it, 80),
-    |it| container(it).capability_add = vec!["NET_RAW".into()],
-    |it| _ = join(it, "proxy"),
-    |it| _ = join(it, "shop_net"),
-    |it| _ = join(it, "bank_net"),
-    |it| attach(it, PayloadId::secret("global"), "global"),
-    |it| attach(it, PayloadId::secret("shop_pw"), "shop_pw"),
-    |it| attach(it, PayloadId::config("bank_pw"), "bank_pw"),
+    |spec| container(spec).image = "redis:1".into(),
+    |spec| container(spec).image = "other:1".into(),
+    |spec| _ = publish(spec, 80),
+    |spec| container(spec).capability_add = vec!["NET_RAW".into()],
+    |spec| _ = join(spec, "proxy"),
+    |spec| _ = join(spec, "shop_net"),
+    |spec| _ = join(spec, "bank_net"),
+    |spec| attach(spec, PayloadId::secret("global"), "global"),
+    |spec| attach(spec, PayloadId::secret("shop_pw"), "shop_pw"),
+    |spec| attach(spec, PayloadId::config("bank_pw"), "bank_pw"),
 ];
 /// The probes from this index on use a secret or config.
 const PAYLOAD_PROBES: usize = 8;
@@ -60,10 +60,12 @@ enum Step {
 }
 
 fn set_source_grant(state: &State, stack: &str, is_removal: bool) -> Op {
-    let old = state.source("corp").map(|it| SecretSource::clone(it));
+    let old = state
+        .source("corp")
+        .map(|source| SecretSource::clone(source));
     let mut source = old.unwrap_or_default();
     (source.name, source.refresh_secs) = ("corp".into(), 60);
-    source.grants.retain(|it| it.stack != stack);
+    source.grants.retain(|grant| grant.stack != stack);
     let grant = (!is_removal).then(|| SourceGrant::new(stack, "team"));
     source.grants.extend(grant);
     Op::SetSource(SetSource {
@@ -143,12 +145,12 @@ fn access(state: &State) -> BTreeSet<(String, String)> {
         let own_network = format!(".{}_net", &service.id[..4]);
         // A network that is no longer shared gives the stack's own aliases back.
         let names = state.identity_names(&task).into_iter();
-        let names = names.filter(|it| !it.ends_with(&own_network));
+        let names = names.filter(|name| !name.ends_with(&own_network));
         let judges = (!state.is_foreign_to(spec, "global")).then(|| "roll back global".into());
         all.extend(
             names
                 .chain(judges)
-                .map(|it| (format!("service {}", service.id), it)),
+                .map(|name| (format!("service {}", service.id), name)),
         );
     }
     all
@@ -157,16 +159,16 @@ fn access(state: &State) -> BTreeSet<(String, String)> {
 /// Checks that a preview names each object whose access or stored record differs afterward.
 fn check_preview(preview: &[String], before: &State, after: &State) -> Result<(), TestCaseError> {
     let (old, new) = (access(before), access(after));
-    let served = old.symmetric_difference(&new).map(|it| it.0.clone());
-    let mut changed: BTreeSet<_> = served.filter(|it| it.starts_with("se")).collect();
+    let served = old.symmetric_difference(&new).map(|item| item.0.clone());
+    let mut changed: BTreeSet<_> = served.filter(|name| name.starts_with("se")).collect();
     let [mut old, mut new] = [before, after].map(State::snapshot);
     macro_rules! compare {
         ($($table:ident $kind:literal $key:ident),*) => {$(
             for (one, other) in [(&old, &new), (&new, &old)] {
-                let differing = one.$table.iter().filter(|it| {
-                    !other.$table.iter().any(|to| to.$key == it.$key && to.meta == it.meta)
+                let differing = one.$table.iter().filter(|stack| {
+                    !other.$table.iter().any(|to| to.$key == stack.$key && to.meta == stack.meta)
                 });
-                changed.extend(differing.map(|it| format!("{} {}", $kind, it.$key)));
+                changed.extend(differing.map(|stack| format!("{} {}", $kind, stack.$key)));
             }
             (old.$table, new.$table) = (Vec::new(), Vec::new());
         )*};
@@ -178,10 +180,10 @@ fn check_preview(preview: &[String], before: &State, after: &State) -> Result<()
     for object in changed {
         let is_named = preview
             .iter()
-            .any(|it| it.starts_with(&format!("{object} will")));
+            .any(|item| item.starts_with(&format!("{object} will")));
         prop_assert!(is_named, "{object} is missing from {preview:#?}");
     }
-    let rest = |it: &mut StateSnapshot| (it.version, it.last_uses) = (0, Vec::new());
+    let rest = |state: &mut StateSnapshot| (state.version, state.last_uses) = (0, Vec::new());
     [&mut old, &mut new].into_iter().for_each(rest);
     prop_assert!(old == new, "a table without a preview changed");
     Ok(())
@@ -213,7 +215,8 @@ fn play(level: u32, steps: &[(&str, Step)]) -> Result<(), TestCaseError> {
                     let preview = state.preview_confinement(&new, &review, NOW);
                     follow(&mut state, &format!("waxseal stack confine {stack}")).unwrap();
                     let discarded = preview.services_without_rollback.iter();
-                    let mut all = Vec::from_iter(discarded.map(|it| format!("service {it} will")));
+                    let mut all =
+                        Vec::from_iter(discarded.map(|item| format!("service {item} will")));
                     all.extend(preview.consequences);
                     check_preview(&all, &before, &state)?;
                 }

@@ -23,9 +23,9 @@ const RULES: [&str; 6] = [
 
 /// Returns a service as `docker stack deploy` sends it.
 fn from_file() -> ServiceSpec {
-    spec(WEB, |it| {
-        container(it).capability_drop.clear();
-        join(it, "shop_net").aliases = vec!["web".into()];
+    spec(WEB, |spec| {
+        container(spec).capability_drop.clear();
+        join(spec, "shop_net").aliases = vec!["web".into()];
     })
 }
 
@@ -126,7 +126,7 @@ fn a_preview_names_the_local_volumes_of_a_service_that_may_move() {
         target: "/data".into(),
         ..Default::default()
     };
-    edit(&mut state, |it| container(it).mounts.push(volume)).unwrap();
+    edit(&mut state, |spec| container(spec).mounts.push(volume)).unwrap();
     let preview = consequences(&state, &zone, false);
     assert!(preview.contains("another node: shop_data"), "{preview}");
     assert!(!consequences(&state, &[("max-pids", "60")], false).contains("volumes"));
@@ -151,7 +151,7 @@ fn a_maximum_can_be_lowered_unless_a_service_asks_for_more() {
     let mut state = deployed(15, "--max-memory 128m");
     change_rules(&mut state, "--max-memory 64m").unwrap();
     assert!(effective(&state).contains(&"memory limit 64m".into()));
-    edit(&mut state, |it| limit_memory(it, 48)).unwrap();
+    edit(&mut state, |spec| limit_memory(spec, 48)).unwrap();
     let error = change_rules(&mut state, "--max-memory 32m").unwrap_err();
     assert!(error.to_string().contains("48m exceeds"), "{error}");
 }
@@ -171,7 +171,7 @@ fn a_setting_from_an_earlier_level_is_kept_and_named_until_the_next_deploy() {
     assert_eq!((new.meta, new.spec_version), (old.meta, old.spec_version));
     assert_eq!(Some(stored(&state, WEB)), old.spec);
 
-    edit(&mut state, |it| task(it).force_update += 1).unwrap();
+    edit(&mut state, |spec| task(spec).force_update += 1).unwrap();
     let preview = consequences(&state, &[("constraint", "node.labels.zone==b")], false);
     assert!(preview.contains(named), "{preview}");
     let stuck = "no suitable node with the constraints [node.labels.zone==a, node.labels.zone==b]";
@@ -186,7 +186,7 @@ fn a_release_keeps_the_effective_spec_until_the_next_deploy() {
     let (before, version) = (effective(&state), state.service(WEB).unwrap().spec_version);
     run(&mut state, release("shop")).unwrap();
     assert_eq!(state.service(WEB).unwrap().spec_version, version);
-    edit(&mut state, |it| task(it).force_update += 1).unwrap();
+    edit(&mut state, |spec| task(spec).force_update += 1).unwrap();
     assert_eq!(effective(&state), before);
 
     let mut again = state.clone();
@@ -231,7 +231,7 @@ fn credentials_stay_in_the_effective_spec_only() {
     let mut state = deployed(15, "--max-pids 9");
     let registry_auth = "token".to_owned();
     let options = Some(PullOptions { registry_auth });
-    edit(&mut state, |it| container(it).pull_options = options).unwrap();
+    edit(&mut state, |spec| container(spec).pull_options = options).unwrap();
     change_rules(&mut state, "--max-pids 8").unwrap();
     let spec = state.service(WEB).unwrap().spec.as_ref().unwrap();
     let auth = state.registry_auth(spec.task.as_ref().unwrap());
@@ -270,7 +270,7 @@ fn a_preview_includes_the_suggested_grants_and_nothing_that_does_not_apply() {
     assert!(!preview.contains(alias) && !preview.contains("bank"));
     run(
         &mut state,
-        create(spec("proxy", |it| _ = join(it, "shop_net"))),
+        create(spec("proxy", |spec| _ = join(spec, "shop_net"))),
     )
     .unwrap();
     assert!(consequences(&state, &[], false).contains(alias));
@@ -293,17 +293,17 @@ enum Step {
 
 /// The first two equal rules, and must survive the removal of those rules.
 const FILE_SETTINGS: [fn(&mut ServiceSpec); 5] = [
-    |it| constrain(it, ZONE_A),
-    |it| limit_memory(it, 64),
-    |it| container(it).hostname = "web".into(),
-    |it| drop_capability(it, "ALL"),
-    |it| drop_capability(it, "CAP_NET_RAW"),
+    |spec| constrain(spec, ZONE_A),
+    |spec| limit_memory(spec, 64),
+    |spec| container(spec).hostname = "web".into(),
+    |spec| drop_capability(spec, "ALL"),
+    |spec| drop_capability(spec, "CAP_NET_RAW"),
 ];
 const EDITS: [fn(&mut ServiceSpec); 4] = [
-    |it| task(it).force_update += 1,
-    |it| constrain(it, "node.role==worker"),
-    |it| limit_memory(it, 32),
-    |it| container(it).pids_limit = 7,
+    |spec| task(spec).force_update += 1,
+    |spec| constrain(spec, "node.role==worker"),
+    |spec| limit_memory(spec, 32),
+    |spec| container(spec).pids_limit = 7,
 ];
 
 /// The model applies deploys and edits to the request directly. The stored spec must always be
@@ -317,7 +317,8 @@ fn play(steps: &[Step]) -> Result<(), TestCaseError> {
             Step::Deploy(chosen) => {
                 next = from_file();
                 let all = FILE_SETTINGS.iter().zip(chosen);
-                all.filter(|it| it.1).for_each(|(set, _)| set(&mut next));
+                all.filter(|probe| probe.1)
+                    .for_each(|(set, _)| set(&mut next));
                 run(&mut state, update(next.clone()))
             }
             Step::Edit(index) => {

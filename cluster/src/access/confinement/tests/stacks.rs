@@ -18,12 +18,12 @@ fn label(spec: &mut ServiceSpec, stack: &str) {
 
 /// Returns a service as `docker stack deploy` sends it, on its own network and on `proxy`.
 fn proxied() -> ServiceSpec {
-    spec("shop_web", |it| {
-        label(it, "shop");
-        container(it).capability_drop.clear();
-        container(it).hostname = "db".into();
-        join(it, "shop_net").aliases = vec!["web".into()];
-        join(it, "proxy").aliases = vec!["web".into()];
+    spec("shop_web", |spec| {
+        label(spec, "shop");
+        container(spec).capability_drop.clear();
+        container(spec).hostname = "db".into();
+        join(spec, "shop_net").aliases = vec!["web".into()];
+        join(spec, "proxy").aliases = vec!["web".into()];
     })
 }
 
@@ -115,7 +115,7 @@ fn confining_needs_the_feature_level_and_a_current_version() {
 #[test]
 fn a_stack_cannot_be_confined_while_another_stack_has_its_prefix() {
     let mut state = cluster();
-    let other = || create(spec("shop_eu_web", |it| label(it, "shop_eu")));
+    let other = || create(spec("shop_eu_web", |spec| label(spec, "shop_eu")));
     run(&mut state, other()).unwrap();
     let error = follow(&mut state, "waxseal stack confine shop").unwrap_err();
     assert!(error.to_string().contains("rename that stack"), "{error}");
@@ -129,9 +129,9 @@ fn a_review_lists_the_commands_that_an_existing_stack_needs() {
     publish(&mut web, 8080);
     attach(&mut web, PayloadId::secret("global"), "global");
     run(&mut state, create(web)).unwrap();
-    let outsider = spec("backup", |it| {
-        join(it, "shop_net");
-        attach(it, PayloadId::config("shop_pw"), "shop_pw");
+    let outsider = spec("backup", |spec| {
+        join(spec, "shop_net");
+        attach(spec, PayloadId::config("shop_pw"), "shop_pw");
     });
     run(&mut state, create(outsider)).unwrap();
     let op = start_task(&state, "shop_web", "t1");
@@ -151,7 +151,7 @@ fn a_review_lists_the_commands_that_an_existing_stack_needs() {
     let preview = state.preview_confinement(&without_grants("shop"), &review, NOW);
     assert_eq!(preview.updated_services, ["shop_web"]);
     let closed = "secret global will no longer be available to new services that aren't confined";
-    assert!(preview.consequences.iter().any(|it| it == closed));
+    assert!(preview.consequences.iter().any(|item| item == closed));
     let before = state.clone();
     follow(&mut state, &commands.join(" && ")).unwrap();
     let actual = crate::access::Preview::new(&before, &state, "shop", NOW);
@@ -167,7 +167,11 @@ fn names_and_raw_sockets_are_dropped_on_shared_networks() {
     let op = start_task(&state, "shop_web", "t1");
     run(&mut state, op).unwrap();
     let sent = state.task_for_node(state.task("t1").unwrap());
-    let aliases: Vec<_> = sent.networks.iter().map(|it| it.aliases.len()).collect();
+    let aliases: Vec<_> = sent
+        .networks
+        .iter()
+        .map(|attachment| attachment.aliases.len())
+        .collect();
     assert_eq!(aliases, [1, 0]);
     let sent = sent.spec.unwrap();
     assert!(sent.networks[1].aliases.is_empty());
@@ -190,9 +194,9 @@ fn names_and_raw_sockets_are_dropped_on_shared_networks() {
 #[test]
 fn raw_sockets_are_dropped_on_private_networks_too() {
     let mut state = confined();
-    let private = spec("shop_web", |it| {
-        container(it).capability_drop.clear();
-        join(it, "shop_net");
+    let private = spec("shop_web", |spec| {
+        container(spec).capability_drop.clear();
+        join(spec, "shop_net");
     });
     run(&mut state, create(private)).unwrap();
     let mut web = stored(&state, "shop_web");
@@ -202,10 +206,10 @@ fn raw_sockets_are_dropped_on_private_networks_too() {
 #[test]
 fn sharing_a_network_updates_the_services_on_it() {
     let mut state = confined();
-    let job = spec("shop_job", |it| {
-        it.mode = Some(Mode::ReplicatedJob(ReplicatedJob::default()));
-        container(it).hostname = "job".into();
-        join(it, "shop_net").aliases = vec!["db".into()];
+    let job = spec("shop_job", |spec| {
+        spec.mode = Some(Mode::ReplicatedJob(ReplicatedJob::default()));
+        container(spec).hostname = "job".into();
+        join(spec, "shop_net").aliases = vec!["db".into()];
     });
     run(&mut state, create(job.clone())).unwrap();
     run(&mut state, update(job.clone())).unwrap();
@@ -233,7 +237,7 @@ fn constraints_and_limits_are_added_once() {
     let mut state = confined();
     let flags = "--constraint node.role==worker --max-memory 64m --max-cpus 1 --max-pids 9";
     follow(&mut state, &format!("waxseal stack confine shop {flags}")).unwrap();
-    let unlimited = spec("shop_web", |it| container(it).pids_limit = -1);
+    let unlimited = spec("shop_web", |spec| container(spec).pids_limit = -1);
     run(&mut state, create(unlimited)).unwrap();
     let again = update(stored(&state, "shop_web"));
     run(&mut state, again).unwrap();
@@ -260,7 +264,7 @@ fn outsiders_join_only_shared_networks() {
         container_id: "shop_container".into(),
         network: Some(join(&mut spec("a", |_| ()), "shop_net").clone()),
     });
-    let service = create(spec("traefik", |it| _ = join(it, "shop_net")));
+    let service = create(spec("traefik", |spec| _ = join(spec, "shop_net")));
     for op in [standalone, service] {
         let mut state = confined();
         let message = denied(&mut state, op.clone());
@@ -282,7 +286,10 @@ fn outsiders_join_only_shared_networks() {
 
 #[test]
 fn outsiders_cannot_have_the_label_of_a_confined_stack() {
-    let message = denied(&mut confined(), create(spec("web", |it| label(it, "Shop"))));
+    let message = denied(
+        &mut confined(),
+        create(spec("web", |spec| label(spec, "Shop"))),
+    );
     assert!(message.contains("doesn't start with Shop_"), "{message}");
 }
 
@@ -292,12 +299,12 @@ fn a_dynamic_port_cannot_keep_a_port_whose_grant_is_removed() {
     follow(&mut state, "waxseal stack confine shop --port 443").unwrap();
     run(
         &mut state,
-        create(spec("shop_web", |it| _ = publish(it, 443))),
+        create(spec("shop_web", |spec| _ = publish(spec, 443))),
     )
     .unwrap();
     run(
         &mut state,
-        update(spec("shop_web", |it| _ = publish(it, 0))),
+        update(spec("shop_web", |spec| _ = publish(spec, 0))),
     )
     .unwrap();
     let error = follow(&mut state, "waxseal stack confine shop --port 443 --remove").unwrap_err();
@@ -310,10 +317,10 @@ fn a_port_conflict_does_not_name_another_stack() {
     follow(&mut state, "waxseal stack confine shop --port 443").unwrap();
     run(
         &mut state,
-        create(spec("traefik", |it| _ = publish(it, 443))),
+        create(spec("traefik", |spec| _ = publish(spec, 443))),
     )
     .unwrap();
-    let op = create(spec("shop_web", |it| _ = publish(it, 443)));
+    let op = create(spec("shop_web", |spec| _ = publish(spec, 443)));
     let error = rejected(&mut state, op).to_string();
     assert_eq!(error, "port '443' is already in use outside this stack");
 }
@@ -323,7 +330,7 @@ fn image_lookups_follow_the_repository_lists() {
     let mut state = confined();
     follow(&mut state, "waxseal stack confine shop --image nginx").unwrap();
     let check = |stacks: &[&str], image| {
-        let scope = Scope::Stacks(stacks.iter().map(|it| (*it).to_owned()).collect());
+        let scope = Scope::Stacks(stacks.iter().map(|stack| (*stack).to_owned()).collect());
         state.check_image_lookup(&scope, image)
     };
     let error = check(&["shop"], "example.com/a:1").unwrap_err().to_string();

@@ -31,77 +31,77 @@ type Edit = fn(&mut ServiceSpec);
 /// The field that the denial names, the grant that it suggests (if any), and the violating edit.
 #[rustfmt::skip]
 const ROWS: &[(&str, &str, Edit)] = &[
-    ("Image", "", |it| container(it).image = "host".into()),
-    ("Image", "", |it| container(it).image = "index.docker.io/library/host:latest".into()),
-    ("Image", "", |it| container(it).image = "4740ae6347b0".into()),
-    ("Image", "", |it| container(it).image = "docker.io/library/sha256:4740ae".into()),
-    ("Image", "--image docker.io/library/redis", |it| container(it).image = "redis:7".into()),
-    ("Image", "--image example.com/shop2/a", |it| container(it).image = "example.com/shop2/a".into()),
-    ("NetworkAttachmentSpec", "", |it| task(it).attachment = Some(ContainerAttachmentSpec::default())),
-    ("CredentialSpec", "", |it| privileges(it).credential_spec = Some(Default::default())),
-    ("Type", "", |it| _ = mount(it, Type::Cluster, "shop_data")),
-    ("Source", "--bind /srv/shop", |it| _ = mount(it, Type::Bind, "/srv/shop/")),
-    ("Source", "--bind '/srv/my shop:ro'", |it| mount(it, Type::Bind, "/srv/my shop").readonly = true),
-    ("Source", "--bind /run/pipe", |it| _ = mount(it, Type::Npipe, "/run/pipe")),
-    ("Source", "", |it| _ = mount(it, Type::Bind, "/srv/shop/../../etc")),
-    ("Source", "", |it| _ = mount(it, Type::Bind, "/srv/{{.Service.Name}}")),
-    ("Source", "", |it| _ = mount(it, Type::Bind, "/srv/a'b")),
-    ("Propagation", "", |it| mount(it, Type::Tmpfs, "").bind_options.get_or_insert_default().propagation = 2),
-    ("DriverConfig.Name", "--volume-driver nfs", |it| volume(it).driver_config = driver("nfs", "")),
-    ("DriverConfig.Options", "", |it| volume(it).driver_config = driver("local", "o")),
-    ("Source", "--volume bank_data", |it| _ = mount(it, Type::Volume, "bank_data")),
-    ("Source", "--volume SHOP_data", |it| _ = mount(it, Type::Volume, "SHOP_data")),
-    ("Source", "--volume shopping", |it| _ = mount(it, Type::Volume, "shopping")),
-    ("Source", "", |it| _ = mount(it, Type::Volume, "{{.Service.Labels.x}}")),
-    ("Source", "", |it| _ = mount(it, Type::Volume, "shop{{.Service.Labels.x}}_")),
-    ("TmpfsOptions", "", |it| mount(it, Type::Tmpfs, "").tmpfs_options.get_or_insert_default().options = "[[\"dev\"]]".into()),
-    ("CapabilityAdd", "--cap SYS_ADMIN", |it| container(it).capability_add = vec!["cap_sys_Admin".into()]),
-    ("CapabilityAdd", "--cap NET_RAW", |it| container(it).capability_add = vec!["NET_RAW".into()]),
-    ("CapabilityAdd", "--cap ALL", |it| container(it).capability_add = vec!["all".into()]),
-    ("Seccomp", "--privilege seccomp", |it| privileges(it).seccomp.get_or_insert_default().mode = 1),
-    ("Seccomp", "--privilege seccomp", |it| privileges(it).seccomp.get_or_insert_default().profile = SENSITIVE.into()),
-    ("AppArmor", "--privilege apparmor", |it| privileges(it).apparmor.get_or_insert_default().mode = 1),
-    ("SELinux", "--privilege selinux", |it| privileges(it).selinux_context.get_or_insert_default().disable = true),
-    ("Isolation", "--privilege isolation", |it| container(it).isolation = 1),
-    ("Sysctls", "--sysctl kernel.shmmax", |it| container(it).sysctls = map("kernel.shmmax", SENSITIVE)),
-    ("Ulimits", "--ulimit nofile", |it| ulimit(it, "nofile", -1)),
-    ("Ulimits", "--ulimit nproc", |it| ulimit(it, "nproc", 65_537)),
-    ("Ulimits", "--ulimit memlock", |it| ulimit(it, "memlock", 1)),
-    ("OomScoreAdj", "--privilege oom-score-adj", |it| container(it).oom_score_adj = -1),
-    ("LogDriver.Name", "--log-driver syslog", |it| task(it).log_driver = driver("syslog", "syslog-address")),
-    ("LogDriver.Options", "", |it| task(it).log_driver = driver("", "syslog-address")),
-    ("LogDriver.Options", "--log-driver local", |it| log_option(it, "tag", "{{printf \"%0900000d\" 1}}")),
-    ("LogDriver.Options", "--log-driver local", |it| log_option(it, "max-file", "1001")),
-    ("LogDriver.Options", "--log-driver local", |it| log_option(it, "max-buffer-size", "1g")),
-    ("StopGracePeriod", "--privilege slow-stop", |it| container(it).stop_grace_period.get_or_insert_default().seconds = 601),
-    ("dynamic ports", "--max-dynamic-ports 2", |it| { publish(it, 0); publish(it, 0).publish_mode = 1 }),
-    ("Source", "--bind /srv/a", |it| { let it = mount(it, Type::Bind, "/srv/a"); it.readonly = true; it.bind_options.get_or_insert_default().nonrecursive = true }),
-    ("Networks", "--network host", |it| _ = join(it, "host")),
-    ("Networks", "--network bridge", |it| _ = join(it, "bridge")),
-    ("Networks", "--network bridge", |it| task(it).networks.clear()),
-    ("Networks", "--network proxy", |it| _ = join(it, "proxy")),
-    ("Networks", "--network proxy", |it| it.networks_beside_task = !join(it, "proxy").target.is_empty()),
-    ("Networks", "bank --share bank_net && waxseal stack confine shop --network bank_net", |it| _ = join(it, "bank_net")),
-    ("DriverOpts", "", |it| join(it, "shop_net").driver_attachment_opts = map("sysctls", SENSITIVE)),
-    ("Ports", "--port 22/tcp", |it| _ = publish(it, 22)),
-    ("Ports", "--port 30000/udp", |it| publish(it, 30000).protocol = 1),
-    ("Ports", "--port 2377/tcp", |it| { join(it, "shop_net"); publish(it, 2377).publish_mode = 1 }),
-    ("dynamic ports", "--max-dynamic-ports 2", |it| { publish(it, 0); publish(it, 0).target_port = 81 }),
-    ("Secrets", "secret allow bank_pw --stack shop", |it| attach(it, PayloadId::secret("bank_pw"), "bank_pw")),
-    ("Secrets", "secret allow global --stack shop", |it| attach(it, PayloadId::secret("global"), "global")),
-    ("Configs", "config allow bank_pw --stack shop", |it| attach(it, PayloadId::config("bank_pw"), "bank_pw")),
-    ("Labels", "", |it| it.annotations.as_mut().unwrap().labels = map(STACK_LABEL, "bank")),
-    ("ContainerSpec.Labels", "", |it| container(it).labels = map(STACK_LABEL, "other")),
-    ("ContainerSpec.Labels", "", |it| container(it).labels = map("COM.docker.swarm.service.name", SENSITIVE)),
-    ("VolumeOptions.Labels", "", |it| volume(it).labels = map("com.docker.compose.project", SENSITIVE)),
-    ("VolumeOptions.Labels", "", |it| volume(it).labels = map(STACK_LABEL, "{{.Service.Labels.x}}")),
-    ("Mode", "--max-replicas 4", |it| it.mode = Some(Mode::Replicated(ReplicatedService { replicas: 4 }))),
-    ("Limits.MemoryBytes", "--max-memory 1g", |it| limits(it).memory_bytes = 1 << 30),
-    ("Limits.NanoCPUs", "--max-cpus 1.5", |it| limits(it).nano_cpus = 1_500_000_000),
-    ("Pids", "--max-pids 101", |it| container(it).pids_limit = 101),
-    ("Reservations.MemoryBytes", "--max-memory 65m", |it| reservations(it).memory_bytes = 65 << 20),
-    ("SwapBytes", "", |it| resources(it).swap_bytes = Some(-1)),
-    ("GenericResources", "--generic-resource gpu", |it| reservations(it).generic = vec![gpu()]),
+    ("Image", "", |spec| container(spec).image = "host".into()),
+    ("Image", "", |spec| container(spec).image = "index.docker.io/library/host:latest".into()),
+    ("Image", "", |spec| container(spec).image = "4740ae6347b0".into()),
+    ("Image", "", |spec| container(spec).image = "docker.io/library/sha256:4740ae".into()),
+    ("Image", "--image docker.io/library/redis", |spec| container(spec).image = "redis:7".into()),
+    ("Image", "--image example.com/shop2/a", |spec| container(spec).image = "example.com/shop2/a".into()),
+    ("NetworkAttachmentSpec", "", |spec| task(spec).attachment = Some(ContainerAttachmentSpec::default())),
+    ("CredentialSpec", "", |spec| privileges(spec).credential_spec = Some(Default::default())),
+    ("Type", "", |spec| _ = mount(spec, Type::Cluster, "shop_data")),
+    ("Source", "--bind /srv/shop", |spec| _ = mount(spec, Type::Bind, "/srv/shop/")),
+    ("Source", "--bind '/srv/my shop:ro'", |spec| mount(spec, Type::Bind, "/srv/my shop").readonly = true),
+    ("Source", "--bind /run/pipe", |spec| _ = mount(spec, Type::Npipe, "/run/pipe")),
+    ("Source", "", |spec| _ = mount(spec, Type::Bind, "/srv/shop/../../etc")),
+    ("Source", "", |spec| _ = mount(spec, Type::Bind, "/srv/{{.Service.Name}}")),
+    ("Source", "", |spec| _ = mount(spec, Type::Bind, "/srv/a'b")),
+    ("Propagation", "", |spec| mount(spec, Type::Tmpfs, "").bind_options.get_or_insert_default().propagation = 2),
+    ("DriverConfig.Name", "--volume-driver nfs", |spec| volume(spec).driver_config = driver("nfs", "")),
+    ("DriverConfig.Options", "", |spec| volume(spec).driver_config = driver("local", "o")),
+    ("Source", "--volume bank_data", |spec| _ = mount(spec, Type::Volume, "bank_data")),
+    ("Source", "--volume SHOP_data", |spec| _ = mount(spec, Type::Volume, "SHOP_data")),
+    ("Source", "--volume shopping", |spec| _ = mount(spec, Type::Volume, "shopping")),
+    ("Source", "", |spec| _ = mount(spec, Type::Volume, "{{.Service.Labels.x}}")),
+    ("Source", "", |spec| _ = mount(spec, Type::Volume, "shop{{.Service.Labels.x}}_")),
+    ("TmpfsOptions", "", |spec| mount(spec, Type::Tmpfs, "").tmpfs_options.get_or_insert_default().options = "[[\"dev\"]]".into()),
+    ("CapabilityAdd", "--cap SYS_ADMIN", |spec| container(spec).capability_add = vec!["cap_sys_Admin".into()]),
+    ("CapabilityAdd", "--cap NET_RAW", |spec| container(spec).capability_add = vec!["NET_RAW".into()]),
+    ("CapabilityAdd", "--cap ALL", |spec| container(spec).capability_add = vec!["all".into()]),
+    ("Seccomp", "--privilege seccomp", |spec| privileges(spec).seccomp.get_or_insert_default().mode = 1),
+    ("Seccomp", "--privilege seccomp", |spec| privileges(spec).seccomp.get_or_insert_default().profile = SENSITIVE.into()),
+    ("AppArmor", "--privilege apparmor", |spec| privileges(spec).apparmor.get_or_insert_default().mode = 1),
+    ("SELinux", "--privilege selinux", |spec| privileges(spec).selinux_context.get_or_insert_default().disable = true),
+    ("Isolation", "--privilege isolation", |spec| container(spec).isolation = 1),
+    ("Sysctls", "--sysctl kernel.shmmax", |spec| container(spec).sysctls = map("kernel.shmmax", SENSITIVE)),
+    ("Ulimits", "--ulimit nofile", |spec| ulimit(spec, "nofile", -1)),
+    ("Ulimits", "--ulimit nproc", |spec| ulimit(spec, "nproc", 65_537)),
+    ("Ulimits", "--ulimit memlock", |spec| ulimit(spec, "memlock", 1)),
+    ("OomScoreAdj", "--privilege oom-score-adj", |spec| container(spec).oom_score_adj = -1),
+    ("LogDriver.Name", "--log-driver syslog", |spec| task(spec).log_driver = driver("syslog", "syslog-address")),
+    ("LogDriver.Options", "", |spec| task(spec).log_driver = driver("", "syslog-address")),
+    ("LogDriver.Options", "--log-driver local", |spec| log_option(spec, "tag", "{{printf \"%0900000d\" 1}}")),
+    ("LogDriver.Options", "--log-driver local", |spec| log_option(spec, "max-file", "1001")),
+    ("LogDriver.Options", "--log-driver local", |spec| log_option(spec, "max-buffer-size", "1g")),
+    ("StopGracePeriod", "--privilege slow-stop", |spec| container(spec).stop_grace_period.get_or_insert_default().seconds = 601),
+    ("dynamic ports", "--max-dynamic-ports 2", |spec| { publish(spec, 0); publish(spec, 0).publish_mode = 1 }),
+    ("Source", "--bind /srv/a", |spec| { let spec = mount(spec, Type::Bind, "/srv/a"); spec.readonly = true; spec.bind_options.get_or_insert_default().nonrecursive = true }),
+    ("Networks", "--network host", |spec| _ = join(spec, "host")),
+    ("Networks", "--network bridge", |spec| _ = join(spec, "bridge")),
+    ("Networks", "--network bridge", |spec| task(spec).networks.clear()),
+    ("Networks", "--network proxy", |spec| _ = join(spec, "proxy")),
+    ("Networks", "--network proxy", |spec| spec.networks_beside_task = !join(spec, "proxy").target.is_empty()),
+    ("Networks", "bank --share bank_net && waxseal stack confine shop --network bank_net", |spec| _ = join(spec, "bank_net")),
+    ("DriverOpts", "", |spec| join(spec, "shop_net").driver_attachment_opts = map("sysctls", SENSITIVE)),
+    ("Ports", "--port 22/tcp", |spec| _ = publish(spec, 22)),
+    ("Ports", "--port 30000/udp", |spec| publish(spec, 30000).protocol = 1),
+    ("Ports", "--port 2377/tcp", |spec| { join(spec, "shop_net"); publish(spec, 2377).publish_mode = 1 }),
+    ("dynamic ports", "--max-dynamic-ports 2", |spec| { publish(spec, 0); publish(spec, 0).target_port = 81 }),
+    ("Secrets", "secret allow bank_pw --stack shop", |spec| attach(spec, PayloadId::secret("bank_pw"), "bank_pw")),
+    ("Secrets", "secret allow global --stack shop", |spec| attach(spec, PayloadId::secret("global"), "global")),
+    ("Configs", "config allow bank_pw --stack shop", |spec| attach(spec, PayloadId::config("bank_pw"), "bank_pw")),
+    ("Labels", "", |spec| spec.annotations.as_mut().unwrap().labels = map(STACK_LABEL, "bank")),
+    ("ContainerSpec.Labels", "", |spec| container(spec).labels = map(STACK_LABEL, "other")),
+    ("ContainerSpec.Labels", "", |spec| container(spec).labels = map("COM.docker.swarm.service.name", SENSITIVE)),
+    ("VolumeOptions.Labels", "", |spec| volume(spec).labels = map("com.docker.compose.project", SENSITIVE)),
+    ("VolumeOptions.Labels", "", |spec| volume(spec).labels = map(STACK_LABEL, "{{.Service.Labels.x}}")),
+    ("Mode", "--max-replicas 4", |spec| spec.mode = Some(Mode::Replicated(ReplicatedService { replicas: 4 }))),
+    ("Limits.MemoryBytes", "--max-memory 1g", |spec| limits(spec).memory_bytes = 1 << 30),
+    ("Limits.NanoCPUs", "--max-cpus 1.5", |spec| limits(spec).nano_cpus = 1_500_000_000),
+    ("Pids", "--max-pids 101", |spec| container(spec).pids_limit = 101),
+    ("Reservations.MemoryBytes", "--max-memory 65m", |spec| reservations(spec).memory_bytes = 65 << 20),
+    ("SwapBytes", "", |spec| resources(spec).swap_bytes = Some(-1)),
+    ("GenericResources", "--generic-resource gpu", |spec| reservations(spec).generic = vec![gpu()]),
 ];
 
 fn map(key: &str, value: &str) -> BTreeMap<String, String> {
@@ -125,10 +125,10 @@ fn log_option(spec: &mut ServiceSpec, option: &str, value: &str) {
 
 #[test]
 fn ordinary_log_options_need_no_grant() {
-    let logged = spec(WEB, |it| {
-        log_option(it, "tag", "shop/{{.Name}}/{{ .ID }}");
-        log_option(it, "max-file", "10");
-        log_option(it, "max-buffer-size", "4MB");
+    let logged = spec(WEB, |spec| {
+        log_option(spec, "tag", "shop/{{.Name}}/{{ .ID }}");
+        log_option(spec, "max-file", "10");
+        log_option(spec, "max-buffer-size", "4MB");
     });
     run(&mut confined(), create(logged)).unwrap();
 }
@@ -198,7 +198,7 @@ fn check_denial(mut state: State, op: &Op, field: &str, grant: &str) {
         return;
     }
     assert!(hint(&message).ends_with(grant), "{grant}: {message}");
-    let service = state.service(WEB).map(|it| Service::clone(it));
+    let service = state.service(WEB).map(|service| Service::clone(service));
     follow(&mut state, hint(&message)).unwrap();
     // Changing the grants can discard a previous spec that the test planted.
     state.set_service(WEB, service);
@@ -240,9 +240,9 @@ fn no_grant_can_be_taken_away_while_it_is_used_or_restored_by_a_rollback() {
 
         let op = start_task(&state, WEB, "t1");
         assert_eq!(run(&mut state, op).unwrap().skipped, 0);
-        let harmless = spec(WEB, |it| {
-            (limits(it).memory_bytes, limits(it).nano_cpus) = (64 << 20, 1_000_000_000);
-            container(it).pids_limit = 100;
+        let harmless = spec(WEB, |spec| {
+            (limits(spec).memory_bytes, limits(spec).nano_cpus) = (64 << 20, 1_000_000_000);
+            container(spec).pids_limit = 100;
         });
         run(&mut state, update(harmless)).unwrap();
         if !["Mode", "dynamic ports"].contains(field) {
@@ -260,35 +260,38 @@ fn no_grant_can_be_taken_away_while_it_is_used_or_restored_by_a_rollback() {
 #[test]
 fn unconfined_services_are_not_restricted() {
     let is_local = |grant: &str| !grant.contains("bank");
-    for (field, _, edit) in ROWS.iter().filter(|it| is_local(it.1) && it.0 != "Labels") {
+    for (field, _, edit) in ROWS
+        .iter()
+        .filter(|row| is_local(row.1) && row.0 != "Labels")
+    {
         let mut spec = spec("blog_web", edit);
         task(&mut spec)
             .networks
-            .retain(|it| it.target != "shop_net");
+            .retain(|network| network.target != "shop_net");
         run(&mut limited(), create(spec)).unwrap_or_else(|error| panic!("{field}: {error}"));
     }
 }
 
 #[test]
 fn ordinary_settings_need_no_grant() {
-    let ordinary = spec(WEB, |it| {
-        container(it).image = "example.com/shop/web:1".into();
-        container(it).labels = map(STACK_LABEL, "shop");
-        container(it).capability_add = vec!["cap_chown".into()];
-        container(it).sysctls = map("net.ipv4.tcp_syncookies", "1");
-        container(it).oom_score_adj = 1;
+    let ordinary = spec(WEB, |spec| {
+        container(spec).image = "example.com/shop/web:1".into();
+        container(spec).labels = map(STACK_LABEL, "shop");
+        container(spec).capability_add = vec!["cap_chown".into()];
+        container(spec).sysctls = map("net.ipv4.tcp_syncookies", "1");
+        container(spec).oom_score_adj = 1;
         // `docker stack deploy` sends these empty objects.
-        privileges(it).selinux_context = Some(Default::default());
-        volume(it).driver_config = driver("local", "");
-        mount(it, Type::Volume, "");
-        mount(it, Type::Volume, "shop_{{.Task.Slot}}");
-        mount(it, Type::Tmpfs, "");
-        ulimit(it, "nofile", 65_536);
-        task(it).log_driver = driver("json-file", "max-size");
-        join(it, "shop_net");
-        publish(it, 0);
-        attach(it, PayloadId::secret("shop_pw"), "shop_pw");
-        attach(it, PayloadId::config("shop_pw"), "shop_pw");
+        privileges(spec).selinux_context = Some(Default::default());
+        volume(spec).driver_config = driver("local", "");
+        mount(spec, Type::Volume, "");
+        mount(spec, Type::Volume, "shop_{{.Task.Slot}}");
+        mount(spec, Type::Tmpfs, "");
+        ulimit(spec, "nofile", 65_536);
+        task(spec).log_driver = driver("json-file", "max-size");
+        join(spec, "shop_net");
+        publish(spec, 0);
+        attach(spec, PayloadId::secret("shop_pw"), "shop_pw");
+        attach(spec, PayloadId::config("shop_pw"), "shop_pw");
     });
     run(&mut limited(), create(ordinary)).unwrap();
 }
@@ -299,36 +302,40 @@ fn a_grant_allows_only_its_own_value() {
     let grants = "waxseal stack confine shop --bind /srv/shop:ro --port 8000-8010";
     follow(&mut state, grants).unwrap();
     let edits: [Edit; 5] = [
-        |it| _ = mount(it, Type::Bind, "/srv/shop"),
-        |it| mount(it, Type::Bind, "/srv/shop/link").readonly = true,
-        |it| {
-            let mount = mount(it, Type::Bind, "/srv/shop");
+        |spec| _ = mount(spec, Type::Bind, "/srv/shop"),
+        |spec| mount(spec, Type::Bind, "/srv/shop/link").readonly = true,
+        |spec| {
+            let mount = mount(spec, Type::Bind, "/srv/shop");
             mount.readonly = true;
             mount
                 .bind_options
                 .get_or_insert_default()
                 .readonlynonrecursive = true;
         },
-        |it| _ = publish(it, 8011),
-        |it| publish(it, 8010).protocol = 1,
+        |spec| _ = publish(spec, 8011),
+        |spec| publish(spec, 8010).protocol = 1,
     ];
     for edit in edits {
         denied(&mut state, create(spec(WEB, edit)));
     }
-    run(&mut state, create(spec(WEB, |it| _ = publish(it, 8010)))).unwrap();
+    run(
+        &mut state,
+        create(spec(WEB, |spec| _ = publish(spec, 8010))),
+    )
+    .unwrap();
 }
 
 #[test]
 fn a_denial_lists_every_violation_and_one_command_for_the_stack() {
     let mut state = limited();
-    let job = spec(WEB, |it| {
-        it.mode = Some(Mode::ReplicatedJob(ReplicatedJob {
+    let job = spec(WEB, |spec| {
+        spec.mode = Some(Mode::ReplicatedJob(ReplicatedJob {
             max_concurrent: 5,
             total_completions: 50,
         }));
-        container(it).capability_add = vec!["NET_ADMIN".into()];
-        publish(it, 8080);
-        (limits(it).memory_bytes, reservations(it).memory_bytes) = (256 << 20, 128 << 20);
+        container(spec).capability_add = vec!["NET_ADMIN".into()];
+        publish(spec, 8080);
+        (limits(spec).memory_bytes, reservations(spec).memory_bytes) = (256 << 20, 128 << 20);
     });
     let message = denied(&mut state, create(job.clone()));
     assert_eq!(
@@ -358,24 +365,24 @@ fn every_network_setting_is_enforced_on_create() {
     type NetworkEdit = fn(&mut NetworkSpec);
     #[rustfmt::skip]
     let rows: [(&str, &str, NetworkEdit); 9] = [
-        ("Driver", "", |it| it.driver_config = driver("macvlan", "")),
-        ("Driver", "", |it| it.driver_config = driver("bridge", "")),
-        ("Ingress", "", |it| it.ingress = true),
-        ("ConfigFrom", "", |it| it.config_from = "uplink".into()),
-        ("Subnet", "--subnet 10.8.0.0/24", |it| subnets(it, &["10.8.0.0/24"])),
-        ("IPAM.Config", "", |it| subnets(it, &["", ""])),
-        ("IPAM.Driver", "", |it| it.ipam = Some(IpamOptions { driver: driver("", "x"), configs: Vec::new() })),
-        ("Options", "--network-opt com.docker.network.driver.overlay.vxlanid_list", |it| {
+        ("Driver", "", |spec| spec.driver_config = driver("macvlan", "")),
+        ("Driver", "", |spec| spec.driver_config = driver("bridge", "")),
+        ("Ingress", "", |spec| spec.ingress = true),
+        ("ConfigFrom", "", |spec| spec.config_from = "uplink".into()),
+        ("Subnet", "--subnet 10.8.0.0/24", |spec| subnets(spec, &["10.8.0.0/24"])),
+        ("IPAM.Config", "", |spec| subnets(spec, &["", ""])),
+        ("IPAM.Driver", "", |spec| spec.ipam = Some(IpamOptions { driver: driver("", "x"), configs: Vec::new() })),
+        ("Options", "--network-opt com.docker.network.driver.overlay.vxlanid_list", |spec| {
             let options = map(crate::objects::networks::VXLAN_IDS, "9000");
-            it.driver_config.get_or_insert_default().options = options;
+            spec.driver_config.get_or_insert_default().options = options;
         }),
-        ("Labels", "", |it| it.annotations.as_mut().unwrap().labels = map("com.docker.swarm.internal", "")),
+        ("Labels", "", |spec| spec.annotations.as_mut().unwrap().labels = map("com.docker.swarm.internal", "")),
     ];
     for (field, grant, edit) in rows {
         check_denial(confined(), &create_network("shop_a", edit), field, grant);
     }
     let mut state = confined();
-    let encrypted = |it: &mut NetworkSpec| it.driver_config = driver("overlay", "encrypted");
+    let encrypted = |spec: &mut NetworkSpec| spec.driver_config = driver("overlay", "encrypted");
     for index in 1..16 {
         run(
             &mut state,

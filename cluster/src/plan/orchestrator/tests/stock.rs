@@ -42,8 +42,8 @@ fn started(nodes: usize, spec: ServiceSpec) -> World {
 /// Ends the desired tasks that have this version, and returns how many there were.
 fn end_all(world: &mut World, version: &str, end: TaskState) -> usize {
     let tasks = world.wanted("web").into_iter();
-    let tasks = tasks.filter(|it| env(it) == version);
-    let ids: Vec<_> = tasks.map(|it| it.id.clone()).collect();
+    let tasks = tasks.filter(|task| env(task) == version);
+    let ids: Vec<_> = tasks.map(|task| task.id.clone()).collect();
     ids.iter().filter(|id| world.report(id, end)).count()
 }
 
@@ -68,7 +68,7 @@ fn set_availability(world: &mut World, node: &str, availability: Availability) {
 
 fn failures(world: &World) -> usize {
     let tasks = world.state.tasks();
-    (tasks.filter(|it| observed_state(it) == TaskState::Failed)).count()
+    (tasks.filter(|task| observed_state(task) == TaskState::Failed)).count()
 }
 
 #[test]
@@ -76,9 +76,9 @@ fn a_crashing_version_takes_one_replica_per_delay() {
     for condition in [Condition::None, Condition::Any] {
         for (has_run, history) in [(true, 5), (true, 0), (false, 5), (false, 0)] {
             let mut spec = with_restart(replicated("web", 3), condition, 5);
-            spec.update = config(|it| {
-                it.delay = seconds(600);
-                it.set_failure_action(FailureAction::Continue);
+            spec.update = config(|config| {
+                config.delay = seconds(600);
+                config.set_failure_action(FailureAction::Continue);
             });
             let mut world = started(1, spec);
             world.keep_history(history);
@@ -101,9 +101,9 @@ fn a_crashing_version_takes_one_replica_per_delay() {
 
 #[test]
 fn an_update_pauses_instead_of_rolling_back_to_the_same_spec() {
-    let mut world = world(config(|it| {
-        (it.delay, it.monitor) = (seconds(600), seconds(300));
-        it.set_failure_action(FailureAction::Rollback);
+    let mut world = world(config(|config| {
+        (config.delay, config.monitor) = (seconds(600), seconds(300));
+        config.set_failure_action(FailureAction::Rollback);
     }));
     update(&mut world, "v2");
     world.run_for(Duration::minutes(1));
@@ -121,7 +121,7 @@ fn the_last_batch_is_monitored_until_its_delay_ends() {
         (150, State::Paused),
         (190, State::Completed),
     ] {
-        let mut world = world(config(|it| it.delay = seconds(60)));
+        let mut world = world(config(|config| config.delay = seconds(60)));
         update(&mut world, "v2");
         world.run_for(Duration::seconds(wait));
         assert!(end_all(&mut world, "v2", TaskState::Failed) > 0);
@@ -132,7 +132,7 @@ fn the_last_batch_is_monitored_until_its_delay_ends() {
 
 #[test]
 fn frequent_changes_reach_every_replica() {
-    let mut world = world(config(|it| it.delay = seconds(600)));
+    let mut world = world(config(|config| config.delay = seconds(600)));
     for version in ["v2", "v3", "v4"] {
         update(&mut world, version);
         world.run_for(Duration::minutes(1));
@@ -143,7 +143,7 @@ fn frequent_changes_reach_every_replica() {
 #[test]
 fn sending_the_same_spec_again_does_not_shorten_the_delay() {
     let mut spec = replicated("web", 3);
-    spec.update = config(|it| it.delay = seconds(600));
+    spec.update = config(|config| config.delay = seconds(600));
     spec.rollback = spec.update;
     for is_rollback in [false, true] {
         let mut world = started(1, spec.clone());
@@ -166,7 +166,7 @@ fn sending_the_same_spec_again_does_not_shorten_the_delay() {
 #[test]
 fn a_node_that_goes_down_does_not_shorten_the_delay() {
     let mut spec = global("web");
-    spec.update = config(|it| it.delay = seconds(600));
+    spec.update = config(|config| config.delay = seconds(600));
     let mut world = started(3, spec);
     update(&mut world, "v2");
     world.run();
@@ -179,9 +179,9 @@ fn a_node_that_goes_down_does_not_shorten_the_delay() {
 
 #[test]
 fn a_failure_counts_until_the_update_ends_even_without_history() {
-    let mut world = world(config(|it| {
-        it.delay = seconds(600);
-        it.max_failure_ratio = 0.5;
+    let mut world = world(config(|config| {
+        config.delay = seconds(600);
+        config.max_failure_ratio = 0.5;
     }));
     world.keep_history(0);
     update(&mut world, "v2");
@@ -196,7 +196,7 @@ fn a_failure_counts_until_the_update_ends_even_without_history() {
 
 #[test]
 fn a_task_that_never_becomes_healthy_fails_the_update_however_long_it_takes() {
-    let mut world = world(config(|it| it.set_order(Order::StartFirst)));
+    let mut world = world(config(|config| config.set_order(Order::StartFirst)));
     update(&mut world, "v2");
     world.settle();
     world.report(&newcomer(&world, "v2").id, TaskState::Starting);
@@ -208,7 +208,7 @@ fn a_task_that_never_becomes_healthy_fails_the_update_however_long_it_takes() {
 #[test]
 fn a_late_crash_does_not_keep_the_update_in_progress() {
     let mut spec = with_restart(replicated("web", 2), Condition::Any, HOUR);
-    spec.update = config(|it| it.delay = seconds(20));
+    spec.update = config(|config| config.delay = seconds(20));
     let mut world = started(1, spec);
     update(&mut world, "v2");
     world.run_for(Duration::seconds(10));
@@ -219,7 +219,7 @@ fn a_late_crash_does_not_keep_the_update_in_progress() {
 
 #[test]
 fn new_replicas_do_not_use_up_the_parallelism() {
-    let mut world = world(config(|it| it.delay = seconds(HOUR)));
+    let mut world = world(config(|config| config.delay = seconds(HOUR)));
     update(&mut world, "v2");
     world.scale("web", 5);
     world.run();
@@ -273,7 +273,7 @@ fn a_replica_that_has_no_node_does_not_block_an_update() {
 fn another_change_unblocks_start_first_only_if_the_old_task_is_in_the_way() {
     for (constraint, updated) in [("node.id==n1", true), ("node.id==n9", false)] {
         let mut spec = replicated("web", 1);
-        spec.update = config(|it| it.set_order(Order::StartFirst));
+        spec.update = config(|config| config.set_order(Order::StartFirst));
         let mut world = started(1, spec);
         let old = world.only("web").id;
         world.change_service("web", |spec| {
@@ -283,7 +283,7 @@ fn another_change_unblocks_start_first_only_if_the_old_task_is_in_the_way() {
             placement.constraints = vec![constraint.to_owned()];
         });
         world.run_for(Duration::minutes(1));
-        assert!(world.wanted("web").iter().any(|it| it.id == old));
+        assert!(world.wanted("web").iter().any(|task| task.id == old));
         world.change_service("web", |spec| spec.rollback = config(|_| {}));
         world.run_for(Duration::minutes(1));
         assert_eq!(world.running("web"), 1);
@@ -301,7 +301,7 @@ fn another_change_unblocks_start_first_only_if_the_old_task_is_in_the_way() {
 fn an_update_does_not_wait_for_the_restart_delay() {
     for spec in [replicated("web", 3), global("web")] {
         let mut spec = with_restart(spec, Condition::Any, HOUR);
-        spec.update = config(|it| it.delay = seconds(20));
+        spec.update = config(|config| config.delay = seconds(20));
         let mut world = started(3, spec);
         end_all(&mut world, "", TaskState::Failed);
         world.run();
@@ -320,7 +320,7 @@ fn an_update_does_not_wait_for_the_restart_delay() {
 #[test]
 fn a_rollback_does_not_wait_for_the_restart_delay() {
     let mut spec = with_restart(replicated("web", 1), Condition::Any, HOUR);
-    spec.update = config(|it| it.set_failure_action(FailureAction::Rollback));
+    spec.update = config(|config| config.set_failure_action(FailureAction::Rollback));
     let mut world = started(1, spec);
     update(&mut world, "v2");
     world.run();
@@ -334,7 +334,7 @@ fn a_rollback_restarts_failed_replicas_but_not_completed_ones() {
     for condition in [Condition::None, Condition::OnFailure] {
         for spec in [replicated("web", 4), global("web")] {
             let mut spec = with_restart(spec, condition, HOUR);
-            spec.rollback = config(|it| it.delay = seconds(HOUR));
+            spec.rollback = config(|config| config.delay = seconds(HOUR));
             let mut world = started(4, spec);
             for end in [TaskState::Failed, TaskState::Rejected, TaskState::Complete] {
                 end_first(&mut world, end);
@@ -397,7 +397,7 @@ fn scaling_down_keeps_failures_until_the_next_change() {
 fn a_successful_run_does_not_pause_the_next_one() {
     for (condition, delay) in [(Condition::None, 0), (Condition::Any, HOUR)] {
         let mut spec = with_restart(replicated("web", 3), condition, delay);
-        spec.update = config(|it| it.set_failure_action(FailureAction::Rollback));
+        spec.update = config(|config| config.set_failure_action(FailureAction::Rollback));
         let mut world = started(1, spec);
         end_all(&mut world, "", TaskState::Complete);
         update(&mut world, "v2");
@@ -485,8 +485,8 @@ fn a_replica_leaves_a_broken_node_with_any_history_limit() {
         for _ in 0..5 {
             let tasks = world.wanted("web").into_iter();
             let broken = tasks
-                .filter(|it| it.node_id == "n1")
-                .map(|it| it.id.clone());
+                .filter(|task| task.node_id == "n1")
+                .map(|task| task.id.clone());
             for id in broken.collect::<Vec<_>>() {
                 world.report(&id, TaskState::Rejected);
             }

@@ -158,7 +158,7 @@ fn a_global_service_catches_up_once_the_engine_has_restarted() {
         update_status::State::Completed
     );
     let tasks = world.wanted(&new);
-    let pending = tasks.iter().find(|it| it.node_id == "n1").unwrap();
+    let pending = tasks.iter().find(|task| task.node_id == "n1").unwrap();
     assert_eq!(
         pending.status.as_ref().unwrap().err,
         "no suitable node (Docker Engine needs a restart to use overlay networks on 1 node)"

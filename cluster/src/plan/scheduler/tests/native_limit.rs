@@ -43,7 +43,7 @@ fn the_stricter_of_the_native_limit_and_the_nodes_setting_applies() {
         assert_eq!(task.node_id.is_empty(), reason.is_some(), "{case}");
         let error = task.status.clone().unwrap().err;
         assert!(
-            reason.is_none_or(|it| error.contains(it)),
+            reason.is_none_or(|reason| error.contains(reason)),
             "{case}: {error}"
         );
     }

@@ -71,12 +71,12 @@ fn converges(simulation: &mut Simulation, name: &str) -> bool {
             _ => {}
         }
         let hidden = unverified_tasks(state, service, world.now);
-        let running = world.wanted(name).into_iter().filter(|it| {
-            observed_state(it) == TaskState::Running
-                && !is_replaced(state, service, it)
-                && !hidden.contains(it.id.as_str())
+        let running = world.wanted(name).into_iter().filter(|task| {
+            observed_state(task) == TaskState::Running
+                && !is_replaced(state, service, task)
+                && !hidden.contains(task.id.as_str())
         });
-        let slots: BTreeSet<_> = running.map(|it| it.slot).collect();
+        let slots: BTreeSet<_> = running.map(|task| task.slot).collect();
         stable_secs = if slots.len() == 3 { stable_secs + 1 } else { 0 };
         simulation.run(&Event::Wait(1), false);
     }
@@ -148,7 +148,10 @@ fn removing_the_bad_file_delivers_the_good_one() {
     send(&mut simulation, &files, |spec| {
         container(spec).configs.clear()
     });
-    assert_eq!(SERVICES.map(|it| converges(&mut simulation, it)), [true; 2]);
+    assert_eq!(
+        SERVICES.map(|name| converges(&mut simulation, name)),
+        [true; 2]
+    );
     assert_eq!(simulation.current(OBJECTS[0]), "good");
 }
 
@@ -181,7 +184,7 @@ fn a_revert_to_an_untested_version_can_fail() {
         simulation.run(&Event::LeaderChange, false);
         simulation.run(&Event::Wait(pause), false);
     }
-    files = OBJECTS.map(|it| simulation.current(it));
+    files = OBJECTS.map(|object| simulation.current(object));
     assert_eq!(files[1], "bad");
     assert!(!deploy(&mut simulation, &files));
 }
@@ -195,7 +198,10 @@ fn a_deploy_fails_if_a_task_can_neither_get_its_file_nor_be_replaced() {
     send(&mut simulation, &files, |spec| {
         container(spec).args = vec!["new".into()];
     });
-    assert_eq!(SERVICES.map(|it| converges(&mut simulation, it)), [true; 2]);
+    assert_eq!(
+        SERVICES.map(|name| converges(&mut simulation, name)),
+        [true; 2]
+    );
 }
 
 #[test]
@@ -217,7 +223,10 @@ fn deploying_a_bad_file_again_with_a_new_spec_risks_only_one_replica() {
                 simulation.world.carry_out(planned);
                 assert!(!converges(&mut simulation, "a"));
                 let slots = std::mem::take(&mut simulation.slots);
-                assert!(slots.values().all(|it| it.len() == 1), "{pause}: {slots:?}");
+                assert!(
+                    slots.values().all(|slots| slots.len() == 1),
+                    "{pause}: {slots:?}"
+                );
                 simulation.run(&Event::Wait(pause), false);
             }
         }
@@ -270,7 +279,7 @@ fn a_pinned_services_new_task_rolls_a_bad_file_back() {
     assert!(!converges(&mut simulation, "a"));
     simulation.run(&Event::Wait(60), false);
     assert_eq!(simulation.current(OBJECTS[1]), "first");
-    assert_eq!(SERVICES.map(|it| simulation.world.running(it)), [3, 3]);
+    assert_eq!(SERVICES.map(|name| simulation.world.running(name)), [3, 3]);
 }
 
 #[test]
@@ -281,7 +290,7 @@ fn a_slow_deploy_doesnt_give_the_new_file_to_the_old_program() {
         deploy_file(&mut simulation.world, OBJECTS[1], "new");
         simulation.run(&Event::Wait(delay), false);
         let tasks = simulation.world.state.tasks();
-        let newest = tasks.map(|it| wanted_version(it, "conf")).max();
+        let newest = tasks.map(|task| wanted_version(task, "conf")).max();
         assert_eq!(newest == Some(1), is_held);
         assert!(deploy(&mut simulation, &["first".into(), "new".into()]));
         simulation.check_delivered(OBJECTS[1]);
@@ -331,7 +340,11 @@ fn a_deploy_reports_a_file_that_only_another_stack_uses() {
     }
     let current = simulation.world.state.current_version(OBJECTS[1]);
     let tasks = simulation.world.wanted("b");
-    assert!(tasks.iter().all(|it| wanted_version(it, "conf") == current));
+    assert!(
+        tasks
+            .iter()
+            .all(|task| wanted_version(task, "conf") == current)
+    );
     assert_eq!(simulation.current(OBJECTS[1]), "good");
 }
 
@@ -371,7 +384,7 @@ proptest! {
                     simulation.bad.insert(file.clone(), seconds);
                 }
             }
-            let is_good = files.iter().all(|it| !simulation.bad.contains_key(it));
+            let is_good = files.iter().all(|value| !simulation.bad.contains_key(value));
             assert_eq!(deploy(&mut simulation, &files), is_good, "round {round}");
             for (object, file) in OBJECTS.into_iter().zip(&files).filter(|_| is_good) {
                 assert_eq!(simulation.current(object), *file);

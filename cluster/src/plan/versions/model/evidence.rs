@@ -33,9 +33,9 @@ fn run_with(simulation: &mut Simulation, seconds: i64, fault: impl Fn(&mut Proce
         simulation.run(&Event::Wait(1), false);
         let now = crate::timestamp(simulation.world.now).seconds;
         let all = simulation.hosts.iter_mut();
-        for process in all.flat_map(|it| it.processes.values_mut()) {
+        for process in all.flat_map(|host| host.processes.values_mut()) {
             if process.state == TaskState::Running && process.task.service_id == "a" {
-                let age = process.task.running_since.map_or(0, |it| now - it.seconds);
+                let age = process.task.running_since.map_or(0, |at| now - at.seconds);
                 fault(process, age);
             }
         }
@@ -50,10 +50,10 @@ fn result(simulation: &Simulation) -> Option<Result<(), String>> {
         return Some(Err(failure));
     }
     let tasks = state.tasks_with(object);
-    let mut tasks = tasks.filter(|it| exclusion(state, it, object, now).is_none());
-    let is_waiting = tasks.any(|it| {
-        delivery_state(state, it, object).is_pending()
-            || monitoring_left(state, it, object, now).is_some()
+    let mut tasks = tasks.filter(|task| exclusion(state, task, object, now).is_none());
+    let is_waiting = tasks.any(|task| {
+        delivery_state(state, task, object).is_pending()
+            || monitoring_left(state, task, object, now).is_some()
     });
     (!is_waiting && status.restarting == 0).then_some(Ok(()))
 }
@@ -63,7 +63,9 @@ fn wait(simulation: &mut Simulation, fault: impl Fn(&mut Process, i64)) -> Resul
         run_with(simulation, 1, &fault);
         result(simulation)
     });
-    results.find_map(|it| it).expect("the client waits forever")
+    results
+        .find_map(|found| found)
+        .expect("the client waits forever")
 }
 
 fn is_rejected(simulation: &Simulation) -> bool {
@@ -73,7 +75,9 @@ fn is_rejected(simulation: &Simulation) -> bool {
 
 fn holders(simulation: &Simulation, service: &str, version: u64) -> usize {
     let tasks = simulation.world.wanted(service).into_iter();
-    tasks.filter(|it| held_version(it, "pw") == version).count()
+    tasks
+        .filter(|task| held_version(task, "pw") == version)
+        .count()
 }
 
 fn started(modes: [&'static str; 2], change: impl FnOnce(&mut ServiceSpec)) -> Simulation {
@@ -146,7 +150,12 @@ fn a_crashing_service_fails_the_command_only_if_no_other_service_runs() {
         assert_eq!(wait(&mut simulation, crash).is_ok(), has_other);
         let world = &simulation.world;
         let status = rollout_status(&world.state, OBJECTS[0], world.now, |_| true);
-        assert!(status.excluded.iter().any(|it| it.1 == Exclusion::Failing));
+        assert!(
+            status
+                .excluded
+                .iter()
+                .any(|task| task.1 == Exclusion::Failing)
+        );
         assert!(!is_rejected(&simulation));
     }
 }
@@ -160,7 +169,8 @@ fn the_value_that_ends_a_crash_loop_succeeds() {
         // The program reads its file only at startup.
         let crash = |process: &mut Process, age| {
             let order = process.task.contents.as_ref();
-            let is_stale = order.is_some_and(|it| it.changed != 0 && !it.precedes_start);
+            let is_stale =
+                order.is_some_and(|versions| versions.changed != 0 && !versions.precedes_start);
             if age >= 3 && (process.files["pw"] == "first" || is_stale) {
                 process.state = TaskState::Failed;
             }
@@ -180,7 +190,7 @@ fn a_replica_that_recovered_from_a_crash_loop_rejects_a_bad_value() {
         simulation.run(&event, true);
     }
     assert_eq!(simulation.current(OBJECTS[0]), "first");
-    assert!(simulation.slots.values().all(|it| it.len() == 1));
+    assert!(simulation.slots.values().all(|slots| slots.len() == 1));
 }
 
 #[test]
@@ -203,7 +213,7 @@ fn the_trial_continues_after_the_engine_loses_its_task() {
                 assert_eq!(is_rejected(&simulation), fails_after.is_some(), "{case:?}");
                 let version = if fails_after.is_some() { 1 } else { 2 };
                 assert_eq!(holders(&simulation, "a", version), 3, "{case:?}");
-                assert!(simulation.slots.values().all(|it| it.len() == 1));
+                assert!(simulation.slots.values().all(|slots| slots.len() == 1));
             }
         }
     }
@@ -259,7 +269,8 @@ fn tasks_that_cant_get_the_value_dont_keep_a_client_waiting() {
     assert_eq!(holders(&simulation, "a", 1), 0);
     let (state, now) = (&simulation.world.state, simulation.world.now);
     let tasks = state.tasks_with(OBJECTS[0]);
-    let found: Vec<_> = (tasks.filter_map(|it| exclusion(state, it, OBJECTS[0], now))).collect();
+    let found: Vec<_> =
+        (tasks.filter_map(|task| exclusion(state, task, OBJECTS[0], now))).collect();
     assert!(found.contains(&Exclusion::Stopping) && found.contains(&Exclusion::Unplaceable));
 }
 
@@ -280,7 +291,7 @@ fn a_global_task_on_a_paused_node_isnt_pending() {
     assert_eq!(wait(&mut simulation, |_, _| ()), Ok(()));
     let state = &simulation.world.state;
     let mut tasks = state.tasks_of_service("global");
-    let task = tasks.find(|it| it.node_id == "n2").unwrap();
+    let task = tasks.find(|task| task.node_id == "n2").unwrap();
     let found = delivery_state(state, task, OBJECTS[0]);
     assert_eq!(found, DeliveryState::NodePaused);
 }
@@ -306,7 +317,7 @@ fn a_replaced_task_is_watched_for_its_services_update_monitor() {
         simulation.run(&update(Some(61)), true);
         simulation.run(&Event::Wait(80), is_caught);
         assert_eq!(is_rejected(&simulation), is_caught, "{mode} {monitor}");
-        assert!(!is_caught || simulation.slots.values().all(|it| it.len() == 1));
+        assert!(!is_caught || simulation.slots.values().all(|slots| slots.len() == 1));
     }
 }
 
@@ -376,13 +387,23 @@ fn replace_restarts_the_tasks_whose_policy_allows_it() {
             in_place(spec);
             label(spec, "waxseal.secrets.signal", "HUP");
         });
-        let ids =
-            |it: &Simulation| Vec::from_iter(it.world.wanted("a").iter().map(|it| it.id.clone()));
+        let ids = |simulation: &Simulation| {
+            Vec::from_iter(
+                simulation
+                    .world
+                    .wanted("a")
+                    .iter()
+                    .map(|task| task.id.clone()),
+            )
+        };
         let before = ids(&simulation);
         replace(&mut simulation, "second");
         simulation.run(&Event::Wait(120), false);
         let after = ids(&simulation);
-        assert_eq!(before.iter().filter(|it| after.contains(it)).count(), kept);
+        assert_eq!(
+            before.iter().filter(|task| after.contains(task)).count(),
+            kept
+        );
         let world = &simulation.world;
         let status = rollout_status(&world.state, OBJECTS[0], world.now, |_| true);
         assert_eq!(status.not_replaced.len(), usize::from(kept > 0));
@@ -408,7 +429,14 @@ fn replace_tests_a_value_that_the_tasks_have_but_never_read() {
         assert_eq!((history.present, history.last), (expected, 3));
         assert_eq!(holders(&simulation, "a", expected), 3);
         // The next version is delivered in place again.
-        let newest = |it: &Simulation| it.world.wanted("a").iter().map(|it| it.id.clone()).max();
+        let newest = |simulation: &Simulation| {
+            simulation
+                .world
+                .wanted("a")
+                .iter()
+                .map(|task| task.id.clone())
+                .max()
+        };
         let before = newest(&simulation);
         simulation.run(&GOOD, false);
         simulation.run(&Event::Wait(30), false);
@@ -428,8 +456,8 @@ fn nothing_new_is_stored_below_feature_level_17() {
     let state = &simulation.world.state;
     let rejected = state.history(OBJECTS[0]).unwrap().version(2).unwrap();
     assert!(rejected.rejection.is_none() && rejected.failed_task().is_some());
-    let mut orders = state.tasks().filter_map(|it| it.contents.as_ref());
-    assert!(orders.all(|it| it.failures.is_none()));
+    let mut orders = state.tasks().filter_map(|task| task.contents.as_ref());
+    assert!(orders.all(|versions| versions.failures.is_none()));
     let changes = vec![VersionChange {
         object_id: "pw".into(),
         change: Some(Change::Data("new".into())),

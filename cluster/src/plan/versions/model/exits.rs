@@ -59,7 +59,7 @@ fn programs_that_exit_with_0_never_lose_a_second_replica() {
             simulation.run(&Event::Wait(60), true);
             // Someone stops all containers, which makes exits with 0 look normal.
             let all = simulation.hosts.iter_mut();
-            for process in all.flat_map(|it| it.processes.values_mut()) {
+            for process in all.flat_map(|host| host.processes.values_mut()) {
                 if process.state == TaskState::Running && !is_one_off {
                     process.state = TaskState::Complete;
                 }
@@ -110,14 +110,14 @@ fn an_unhealthy_replica_fails_its_trial_even_if_an_earlier_task_completed() {
         simulation.world.scale("a", 1);
         simulation.run(&Event::Wait(30), true);
         let all = simulation.hosts.iter_mut();
-        for process in all.flat_map(|it| it.processes.values_mut()) {
+        for process in all.flat_map(|host| host.processes.values_mut()) {
             if process.state == TaskState::Running && process.task.service_id == "a" {
                 process.state = TaskState::Complete;
             }
         }
         simulation.run(&Event::Wait(3), true);
         let mut hosts = simulation.hosts.iter();
-        let host = hosts.find(|it| (it.ability == Ability::StockEngine) == is_stock);
+        let host = hosts.find(|host| (host.ability == Ability::StockEngine) == is_stock);
         let constraint = format!("node.id=={}", host.unwrap().id);
         simulation.world.change_service("a", |spec| {
             let task = spec.task.as_mut().unwrap();
@@ -188,8 +188,9 @@ fn a_slow_start_on_a_stock_engine_isnt_mistaken_for_a_health_check() {
         });
         let complete = |simulation: &mut Simulation| {
             let mut all = simulation.hosts[2].processes.values_mut();
-            let running =
-                all.find(|it| it.state == TaskState::Running && it.task.service_id == "a");
+            let running = all.find(|process| {
+                process.state == TaskState::Running && process.task.service_id == "a"
+            });
             let process = running.unwrap();
             // This is the estimate for a task that took two seconds to start.
             (process.state, process.report.health_check_millis) = (TaskState::Complete, 12_000);
@@ -237,7 +238,7 @@ fn a_slow_start_on_a_stock_engine_extends_the_trial() {
     let mut tasks = state.tasks_of_service("a");
     let mut task = Task::clone(
         tasks
-            .find(|it| crate::wanted_version(it, "pw") == 2)
+            .find(|task| crate::wanted_version(task, "pw") == 2)
             .unwrap(),
     );
     let status = |state: TaskState, millis: i32| TaskStatus {
@@ -253,7 +254,9 @@ fn a_slow_start_on_a_stock_engine_extends_the_trial() {
         let mut running = status(TaskState::Running, delay);
         state.versions().estimate_health_check(&task, &mut running);
         assert_eq!(
-            running.contents.map_or(0, |it| it.health_check_millis),
+            running
+                .contents
+                .map_or(0, |report| report.health_check_millis),
             expected
         );
     }
@@ -268,7 +271,7 @@ fn a_one_off_task_that_a_deploy_starts_again_may_complete() {
     let mut simulation = Simulation::new([one_off, plain("")]);
     let complete = |simulation: &mut Simulation| {
         let all = simulation.hosts.iter_mut();
-        for process in all.flat_map(|it| it.processes.values_mut()) {
+        for process in all.flat_map(|host| host.processes.values_mut()) {
             if process.state == TaskState::Running && process.task.service_id == "a" {
                 process.state = TaskState::Complete;
             }
@@ -346,11 +349,18 @@ fn a_job_whose_trial_task_finishes_continues_with_another_task() {
     }
     let value = simulation.current(OBJECTS[0]);
     let processes = simulation.hosts[0].processes.values_mut();
-    let mut trying: Vec<_> = processes.filter(|it| it.files["pw"] == value).collect();
+    let mut trying: Vec<_> = processes
+        .filter(|process| process.files["pw"] == value)
+        .collect();
     assert_eq!(trying.len(), 1);
     trying[0].state = TaskState::Complete;
     simulation.run(&Event::Wait(60), true);
     let processes = simulation.hosts[0].processes.values();
-    let running = processes.filter(|it| it.state == TaskState::Running);
-    assert_eq!(running.filter(|it| it.files["pw"] == value).count(), 2);
+    let running = processes.filter(|process| process.state == TaskState::Running);
+    assert_eq!(
+        running
+            .filter(|process| process.files["pw"] == value)
+            .count(),
+        2
+    );
 }

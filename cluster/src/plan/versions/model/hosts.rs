@@ -209,7 +209,7 @@ impl Process {
         };
         assert!(
             self.task.variables.is_empty()
-                || (written.before.get("pw")).is_none_or(|it| *it == written.after["pw"]),
+                || (written.before.get("pw")).is_none_or(|value| *value == written.after["pw"]),
             "12: the variable of task {} is outdated",
             self.task.id
         );

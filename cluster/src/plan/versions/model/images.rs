@@ -71,7 +71,7 @@ fn start(simulation: &mut Simulation, fails_after: Option<i64>) {
 fn trial(simulation: &Simulation) -> (i64, Option<&str>) {
     let (state, now) = (&simulation.world.state, simulation.world.now);
     let mut tasks = state.tasks_of_service("a");
-    let task = tasks.find(|it| wanted_version(it, "pw") == 2).unwrap();
+    let task = tasks.find(|task| wanted_version(task, "pw") == 2).unwrap();
     assert_eq!(observed_state(task), TaskState::Running);
     let left = monitoring_left(state, task, OBJECTS[0], now).unwrap();
     let running = now - crate::plan::task::running_since(task).unwrap();
@@ -128,7 +128,10 @@ fn a_slow_registry_and_a_slow_check_dont_let_a_bad_value_pass() {
         simulation.run(&event, true);
     }
     assert_eq!(simulation.current(OBJECTS[0]), "first");
-    assert_eq!(simulation.slots.values().map(|it| it.len()).max(), Some(1));
+    assert_eq!(
+        simulation.slots.values().map(|slots| slots.len()).max(),
+        Some(1)
+    );
 }
 
 #[test]
@@ -168,7 +171,7 @@ fn a_tag_that_has_moved_doesnt_shorten_the_estimate() {
         let mut simulation = rollout(registry, None, None);
         let state = &mut simulation.world.state;
         let mut tasks = state.tasks_of_service("a");
-        let mut task = (**tasks.find(|it| wanted_version(it, "pw") == 2).unwrap()).clone();
+        let mut task = (**tasks.find(|task| wanted_version(task, "pw") == 2).unwrap()).clone();
         drop(tasks);
         task.spec
             .as_mut()
@@ -199,9 +202,10 @@ fn fail_on_the_stock_engine(simulation: &mut Simulation, seconds: i64) {
         let found = (0..100).any(|_| {
             simulation.run(&Event::Wait(1), false);
             let mut all = simulation.hosts[2].processes.values_mut();
-            let new = all
-                .find(|it| it.state == TaskState::Running && wanted_version(&it.task, "pw") == 2);
-            new.map(|it| it.state = [TaskState::Running, TaskState::Failed][step])
+            let new = all.find(|process| {
+                process.state == TaskState::Running && wanted_version(&process.task, "pw") == 2
+            });
+            new.map(|process| process.state = [TaskState::Running, TaskState::Failed][step])
                 .is_some()
         });
         assert!(found);
@@ -264,7 +268,7 @@ fn a_deployers_image_is_looked_up_with_its_stacks_grants() {
         let mut lookups = plan_versions(state, &|_| None, world.now)
             .lookups
             .into_iter();
-        let lookup = lookups.find(|it| it.service_id == "a");
+        let lookup = lookups.find(|lookup| lookup.service_id == "a");
         let image = lookup.unwrap().image;
         let stack = (image.local != LocalRegistries::Any).then_some("shop");
         assert_eq!(image.confining_stack.as_deref(), stack);

@@ -148,7 +148,8 @@ impl Simulation {
                 fails_after,
             } => {
                 let PayloadId { kind, id } = OBJECTS[object];
-                self.bad.extend(fails_after.map(|it| (value.clone(), it)));
+                self.bad
+                    .extend(fails_after.map(|secs| (value.clone(), secs)));
                 self.change(VersionChange {
                     object_id: id.into(),
                     is_config: kind == Kind::Config,
@@ -175,8 +176,11 @@ impl Simulation {
                 let all = self
                     .hosts
                     .iter_mut()
-                    .flat_map(|it| it.processes.values_mut());
-                if let Some(process) = all.filter(|it| it.state == TaskState::Running).nth(index) {
+                    .flat_map(|host| host.processes.values_mut());
+                if let Some(process) = all
+                    .filter(|process| process.state == TaskState::Running)
+                    .nth(index)
+                {
                     process.state = TaskState::Failed;
                 }
             }
@@ -188,7 +192,7 @@ impl Simulation {
                 self.asked_at = None;
                 self.connected_at = self
                     .connected_at
-                    .map(|it| it.max(now + Duration::seconds(3)));
+                    .map(|at| at.max(now + Duration::seconds(3)));
             }
             Event::Wait(seconds) => {
                 // To save time, an idle cluster runs only every ten seconds.
@@ -198,7 +202,7 @@ impl Simulation {
                         .world
                         .state
                         .tasks()
-                        .map(|it| crate::version_of(it.meta.as_ref()))
+                        .map(|task| crate::version_of(task.meta.as_ref()))
                         .max();
                     if idle < 45 || idle % 10 == 0 {
                         self.tick(safe);
@@ -209,7 +213,7 @@ impl Simulation {
                         .world
                         .state
                         .tasks()
-                        .map(|it| crate::version_of(it.meta.as_ref()))
+                        .map(|task| crate::version_of(task.meta.as_ref()))
                         .max();
                     idle = if before == after { idle + 1 } else { 0 };
                 }
@@ -228,7 +232,8 @@ impl Simulation {
         self.world.pass(Duration::SECOND);
         let now = self.world.now;
         let contacts = |id: &str| {
-            let length = now - self.connected_at[self.hosts.iter().position(|it| it.id == id)?];
+            let length =
+                now - self.connected_at[self.hosts.iter().position(|host| host.id == id)?];
             length.is_positive().then_some(Contact {
                 length,
                 silence: Duration::ZERO,
@@ -244,7 +249,7 @@ impl Simulation {
                 let tasks = plan
                     .lookups
                     .iter()
-                    .filter_map(|it| it.record(checks))
+                    .filter_map(|lookup| lookup.record(checks))
                     .collect();
                 self.world
                     .apply(Op::RecordImageChecks(RecordImageChecks { tasks }));
@@ -268,10 +273,10 @@ impl Simulation {
                     process.report.health_check_millis = 12_000;
                 }
                 self.exposed.retain(|(task, value), _| {
-                    let stays = task != id || process.files.values().any(|it| it == value);
+                    let stays = task != id || process.files.values().any(|other| other == value);
                     // The trial was superseded before it did harm. A rollback may start another one.
                     let key = (value.clone(), process.task.service_id.clone());
-                    if !stays && self.slots.get(&key).is_some_and(|it| it.len() == 1) {
+                    if !stays && self.slots.get(&key).is_some_and(|slots| slots.len() == 1) {
                         self.slots.remove(&key);
                     }
                     stays
@@ -279,7 +284,7 @@ impl Simulation {
                 for (value, seconds) in process
                     .files
                     .values()
-                    .filter_map(|it| self.bad.get_key_value(it))
+                    .filter_map(|value| self.bad.get_key_value(value))
                 {
                     self.slots
                         .entry((value.clone(), process.task.service_id.clone()))
@@ -313,11 +318,11 @@ impl Simulation {
         let state = &self.world.state;
         for object in OBJECTS
             .into_iter()
-            .filter(|it| safe && self.bad.contains_key(&self.current(*it)))
+            .filter(|object| safe && self.bad.contains_key(&self.current(*object)))
         {
             for task in state
                 .tasks_with(object)
-                .filter(|it| is_wanted(it) && self.may_follow(it))
+                .filter(|task| is_wanted(task) && self.may_follow(task))
             {
                 let is_current =
                     delivery_state(state, task, object) == crate::plan::DeliveryState::Current;
@@ -354,7 +359,7 @@ impl Simulation {
     }
 
     pub(super) fn check_delivered(&self, object: PayloadId<'_>) {
-        for process in self.hosts.iter().flat_map(|it| it.processes.values()) {
+        for process in self.hosts.iter().flat_map(|host| host.processes.values()) {
             let task = &process.task;
             if process.state == TaskState::Running && !is_final(task) && self.may_follow(task) {
                 let delivery = delivery_state(&self.world.state, task, object);
@@ -413,7 +418,7 @@ fn rolling_back_a_config_doesnt_let_a_failed_deploy_continue() {
         .world
         .wanted("a")
         .iter()
-        .map(|it| it.id.clone())
+        .map(|task| task.id.clone())
         .collect();
     simulation
         .world
@@ -431,7 +436,7 @@ fn rolling_back_a_config_doesnt_let_a_failed_deploy_continue() {
             .world
             .wanted("a")
             .iter()
-            .filter(|it| before.contains(&it.id))
+            .filter(|task| before.contains(&task.id))
             .count(),
         2
     );
@@ -465,7 +470,7 @@ fn a_replica_without_a_node_doesnt_block_other_services() {
             .world
             .wanted("b")
             .iter()
-            .all(|it| crate::held_version(it, "conf") == 2)
+            .all(|task| crate::held_version(task, "conf") == 2)
     );
 }
 
@@ -507,8 +512,10 @@ fn a_restart_loop_that_began_earlier_doesnt_reject_a_version() {
         for round in 0..=later_exits {
             let processes = simulation.hosts[0].processes.values_mut();
             processes
-                .filter(|it| it.state == TaskState::Running && it.task.service_id == "a")
-                .for_each(|it| it.state = exit);
+                .filter(|process| {
+                    process.state == TaskState::Running && process.task.service_id == "a"
+                })
+                .for_each(|process| process.state = exit);
             simulation.run(&Event::Wait(10), true);
             if round == 0 {
                 simulation.run(
@@ -543,7 +550,7 @@ fn a_quick_correction_isnt_blamed_for_the_value_before_it() {
     simulation.hosts[0]
         .processes
         .values_mut()
-        .for_each(|it| it.state = TaskState::Failed);
+        .for_each(|process| process.state = TaskState::Failed);
     simulation.run(&Event::Wait(60), true);
     assert_eq!(
         simulation
@@ -612,9 +619,12 @@ fn a_rollback_to_an_untested_version_starts_another_trial() {
         simulation.run(&Event::Wait(wait), true);
     }
     let tasks = simulation.world.state.tasks_of_service("a");
-    let failed = tasks.filter(|it| crate::observed_state(it) == TaskState::Failed);
-    assert_eq!(failed.map(|it| it.slot).collect::<BTreeSet<_>>().len(), 1);
-    assert!(simulation.slots.values().all(|it| it.len() == 1));
+    let failed = tasks.filter(|task| crate::observed_state(task) == TaskState::Failed);
+    assert_eq!(
+        failed.map(|task| task.slot).collect::<BTreeSet<_>>().len(),
+        1
+    );
+    assert!(simulation.slots.values().all(|slots| slots.len() == 1));
     assert_eq!(simulation.current(OBJECTS[0]), "first");
 }
 
@@ -642,16 +652,16 @@ proptest! {
         for event in events.iter().chain([&Event::Wait(240 + registry_delay.unwrap_or(0))]) {
             simulation.run(event, true);
         }
-        assert!(simulation.slots.values().all(|it| it.len() == 1), "1: {:?}", simulation.slots);
+        assert!(simulation.slots.values().all(|slots| slots.len() == 1), "1: {:?}", simulation.slots);
         for object in OBJECTS {
             simulation.check_delivered(object);
             // After repeated failures, the scheduler moves an `inplace` replica to another node,
             // where it can't try new versions.
             let mut tasks = simulation.world.state.tasks_with(object);
-            let can_try = tasks.any(|it| is_wanted(it) && simulation.may_follow(it));
+            let can_try = tasks.any(|task| is_wanted(task) && simulation.may_follow(task));
             assert!(!can_try || !simulation.bad.contains_key(&simulation.current(object)), "2");
         }
-        assert_eq!(SERVICES.map(|it| simulation.world.running(it)), [3, 3], "2");
+        assert_eq!(SERVICES.map(|name| simulation.world.running(name)), [3, 3], "2");
     }
 
     #[test]
@@ -674,6 +684,6 @@ proptest! {
         }
         simulation.check_delivered(OBJECTS[0]);
         let history = simulation.world.state.full_history(PayloadId::secret("pw")).unwrap();
-        assert!(history.numbers().all(|it| !history.is_rejected(it)), "3");
+        assert!(history.numbers().all(|version| !history.is_rejected(version)), "3");
     }
 }

@@ -70,7 +70,7 @@ fn revert_in_place(copy: &Path, dir: &Path) -> Result<()> {
         names.sort();
         Ok(names)
     };
-    for name in names(dir)?.iter().filter(|it| !copy.join(it).exists()) {
+    for name in names(dir)?.iter().filter(|name| !copy.join(name).exists()) {
         fs::remove_file(dir.join(name))?;
     }
     for name in names(copy)? {
@@ -139,7 +139,9 @@ fn a_worker_rejects_a_removed_manager_whose_host_has_joined_again() -> Result<()
         deploy(manager, &worker, "current", "")?;
         eventually("the worker knows the host again", SOON, || {
             let managers = worker.status()?.managers;
-            ensure!(managers.len() == 3 && managers.iter().all(|it| it.node_id != old_id));
+            ensure!(
+                managers.len() == 3 && managers.iter().all(|manager| manager.node_id != old_id)
+            );
             ensure!(worker.tasks.running().len() == 1);
             Ok(())
         })?;
@@ -237,7 +239,7 @@ fn lose_a_generated_password() -> Result<(Node, Node, Vec<u8>)> {
         "the manager noticed the revert: {findings}"
     );
     let waiting = waiting_nodes(&manager)?;
-    let names: Vec<_> = waiting.iter().map(|it| &it.hostname).collect();
+    let names: Vec<_> = waiting.iter().map(|node| &node.hostname).collect();
     ensure!(names == ["worker"], "{waiting:?}");
     let listed = cli.ok_line("node returns")?;
     ensure!(listed.contains("db_password"), "{listed}");
@@ -300,7 +302,7 @@ fn a_certificate_whose_record_was_lost_needs_approval_and_is_then_renewed() -> R
         manager.cli.ok_line("swarm init --force-new-cluster")?;
         let waiting = eventually("the worker asks for approval", SOON * 2, || {
             let node = waiting_nodes(manager)?.pop();
-            node.and_then(|it| it.waiting).context("nobody waits")
+            node.and_then(|node| node.waiting).context("nobody waits")
         })?;
         ensure!(waiting.reason.contains("no record"), "{waiting:?}");
         // Approving all restored nodes doesn't approve a key.

@@ -68,7 +68,9 @@ impl Managers {
 
     pub(super) fn followers(&self) -> Result<Vec<usize>> {
         let leader = self.leader(0)?;
-        Ok((0..self.nodes.len()).filter(|it| *it != leader).collect())
+        Ok((0..self.nodes.len())
+            .filter(|index| *index != leader)
+            .collect())
     }
 }
 

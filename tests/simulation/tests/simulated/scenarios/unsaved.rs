@@ -165,7 +165,9 @@ fn a_value_that_an_earlier_version_has_is_named() -> Result<()> {
         write(&manager, "secret update -d --keep-newer pw", "new")?;
         write(&manager, "secret update -d --keep-newer pw", "other")?;
         let steps = manager.cli.run(&["node", "approve", "worker"])?.err();
-        let rollback = steps.split('`').find(|it| it.contains("rollback pw --to"));
+        let rollback = steps
+            .split('`')
+            .find(|step| step.contains("rollback pw --to"));
         manager
             .cli
             .ok_line(&rollback.context(steps.clone())?["waxseal ".len()..])?;
@@ -188,8 +190,10 @@ fn a_node_with_too_many_values_to_list_waits_for_an_explicit_discard() -> Result
         })?;
         is_blocked(&manager, &worker, "list is incomplete")?;
         let steps = manager.cli.ok_line("node returns")?;
-        let saves = steps.lines().filter_map(|it| it.strip_prefix("- secret "));
-        let names: Vec<_> = saves.filter_map(|it| it.split(',').next()).collect();
+        let saves = steps
+            .lines()
+            .filter_map(|line| line.strip_prefix("- secret "));
+        let names: Vec<_> = saves.filter_map(|line| line.split(',').next()).collect();
         ensure!((1..70).contains(&names.len()), "{names:?}");
         for name in names {
             write(&manager, &format!("secret create {name}"), "new")?;

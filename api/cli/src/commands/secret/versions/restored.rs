@@ -57,9 +57,11 @@ pub(crate) async fn report(
          version:",
         &newer,
     )?;
-    let objects = newer.iter().map(|it| (&*it.kind, &*it.object, it.version));
+    let objects = newer
+        .iter()
+        .map(|task| (&*task.kind, &*task.object, task.version));
     explain(
-        &newer.iter().map(|it| &*it.node).collect(),
+        &newer.iter().map(|task| &*task.node).collect(),
         &objects.collect(),
     );
     Ok(Some(tasks))

@@ -26,7 +26,9 @@ pub(super) fn messages(kind: Kind, found: &Versions) -> Vec<String> {
             "warning: service {service} hasn't read {value}, so the value is untested"
         )),
     };
-    let is_unread = services.values().any(|it| *it == ReadStatus::Unread);
+    let is_unread = services
+        .values()
+        .any(|status| *status == ReadStatus::Unread);
     let fixes = format!(
         "hint: to test the value now, send it again with `waxseal {} update --safe --replace {} \
          FILE`; for future updates, add the service label waxseal.secrets=rolling, or \
@@ -55,7 +57,7 @@ mod tests {
             ("b", 2, "unread"),
             ("c", 2, "a future value"),
         ];
-        let tasks = tasks.map(|it| json!({"service": it.0, "version": it.1, "read": it.2}));
+        let tasks = tasks.map(|task| json!({"service": task.0, "version": task.1, "read": task.2}));
         let found = json!({"name": "pw", "version": 2, "tasks": tasks});
         let messages = messages(SECRET, &serde_json::from_value(found).unwrap());
         let [b, c, fixes] = &messages[..] else {

@@ -74,7 +74,7 @@ pub(super) async fn for_tasks(
     } else {
         DEFAULT_TIMEOUT
     };
-    let first = wanted.first().map_or("NAME", |it| &it.name);
+    let first = wanted.first().map_or("NAME", |version| &version.name);
     let mut wait = Wait::new("the tasks", timeout.or(Some(default)))
         .hint(format!("the rollout continues; {}", hint(first)));
     wait.outage_exit = Some(Exit::Refused);
@@ -84,10 +84,11 @@ pub(super) async fn for_tasks(
         let (mut doubts, mut reasons) = (Vec::new(), BTreeSet::new());
         for (object, (printed, countdowns)) in wanted.iter().zip(&mut seen) {
             let mut versions: Versions = decode_response(read(client, kind, &object.id).await?)?;
-            versions.tasks.retain(|it| !it.skipped);
+            versions.tasks.retain(|version| !version.skipped);
             reasons.extend(std::mem::take(&mut versions.skipped));
             let mut stored = versions.versions.iter();
-            let turns_safe = !is_safe && stored.any(|it| it.version == object.version && it.safe);
+            let turns_safe =
+                !is_safe && stored.any(|version| version.version == object.version && version.safe);
             is_safe |= turns_safe;
             print_progress(&versions.tasks, printed)?;
             warn_about_estimates(&versions.tasks, &mut estimated);
@@ -158,12 +159,13 @@ async fn after_rollback(client: &Client, kind: Kind, wanted: &CurrentVersion) ->
     let settled = wait.until(async |wait| {
         let found: Versions = decode_response(read(client, kind, &wanted.id).await?)?;
         let mut stored = found.versions.iter();
-        let is_due =
-            stored.any(|it| it.version == found.version && it.safe && !it.problem.is_empty());
+        let is_due = stored.any(|version| {
+            version.version == found.version && version.safe && !version.problem.is_empty()
+        });
         Ok((!is_due || wait.is_late()).then_some(found))
     });
     let mut found = settled.await.ok()?;
-    found.tasks.retain(|it| !it.skipped);
+    found.tasks.retain(|version| !version.skipped);
     verdict(wanted, &found, false, false)?.err()
 }
 

@@ -125,7 +125,7 @@ impl StockFiles {
         ] {
             flags.extend(
                 self.address(key)
-                    .map(|it| format!(" --{flag}-addr {}", shell_word(&it))),
+                    .map(|addr| format!(" --{flag}-addr {}", shell_word(&addr))),
             );
         }
         flags
@@ -147,7 +147,7 @@ impl StockFiles {
     fn address(&self, key: &str) -> Option<String> {
         let state = fs::read(self.0.join("docker-state.json")).ok()?;
         let state: serde_json::Value = serde_json::from_slice(&state).ok()?;
-        let address = state[key].as_str().filter(|it| !it.is_empty());
+        let address = state[key].as_str().filter(|addr| !addr.is_empty());
         address.map(str::to_owned)
     }
 

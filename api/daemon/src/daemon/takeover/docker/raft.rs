@@ -190,7 +190,9 @@ pub(crate) async fn identify(
     let asking = async {
         let credentials = Credentials::Join { trust, clock };
         let channel = ManagerChannel::dial(address, credentials).await.ok()?;
-        let server = channel.server().filter(|it| it.cluster_id == cluster_id)?;
+        let server = channel
+            .server()
+            .filter(|identity| identity.cluster_id == cluster_id)?;
         node_id
             .is_none_or(|id| id == server.node_id)
             .then_some(())?;

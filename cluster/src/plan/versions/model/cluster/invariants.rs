@@ -58,8 +58,8 @@ impl Simulation {
             self.record(id).safe.extend(
                 versions
                     .iter()
-                    .filter(|it| !it.trials.is_empty())
-                    .map(|it| it.number),
+                    .filter(|version| !version.trials.is_empty())
+                    .map(|version| version.number),
             );
             let (history, record) = (
                 self.world.state.full_history(object).unwrap(),
@@ -114,7 +114,7 @@ impl Simulation {
         let uses = |spec: &TaskSpec| crate::secret_ids(spec).next().is_some();
         let service_uses =
             |spec: &Option<ServiceSpec>| uses(spec.as_ref().unwrap().task.as_ref().unwrap());
-        let is_needed = state.services().any(|it| service_uses(&it.spec));
+        let is_needed = state.services().any(|service| service_uses(&service.spec));
         let removed = run(
             &mut state,
             Op::RemoveSecret(RemoveSecret {

@@ -501,7 +501,7 @@ impl Simulation {
             if task
                 .contents
                 .as_ref()
-                .is_some_and(|it| it.failures.is_some())
+                .is_some_and(|versions| versions.failures.is_some())
             {
                 self.truth.failing.insert(task.id.clone());
             }
@@ -526,10 +526,12 @@ impl Simulation {
                 .version(held_version(task, object.id))
         });
         let mut replicas = state.tasks_of_service(&task.service_id);
-        versions.any(|it| !it.problem.is_empty() && it.trials.contains(&task.service_id))
+        versions
+            .any(|version| !version.problem.is_empty() && version.trials.contains(&task.service_id))
             && observed_state(task) == TaskState::Complete
-            && replicas.any(|it| {
-                observed_state(it) == TaskState::Running && running_since(it) < status_time(task)
+            && replicas.any(|other| {
+                observed_state(other) == TaskState::Running
+                    && running_since(other) < status_time(task)
             })
     }
 

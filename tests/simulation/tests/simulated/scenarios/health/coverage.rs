@@ -56,13 +56,14 @@ fn every_code_is_triggered_or_listed() -> Result<()> {
         let document = node.engine.get("/waxseal/v1/openapi.json")?;
         let variants = document["components"]["schemas"]["WarningCode"]["oneOf"].as_array();
         let codes = variants.context("the schema has no codes")?.iter();
-        let codes = codes.map(|it| Ok(Code::from_name(it["const"].as_str().context("no name")?)));
+        let codes =
+            codes.map(|code| Ok(Code::from_name(code["const"].as_str().context("no name")?)));
         let codes = codes.collect::<Result<Vec<_>>>()?;
-        ensure!(NOT_SIMULATED.iter().all(|it| codes.contains(it)));
+        ensure!(NOT_SIMULATED.iter().all(|code| codes.contains(code)));
         let sources = read_tree(&Path::new(env!("CARGO_MANIFEST_DIR")).join("tests"))?;
         let is_triggered = |code: &Code| sources.contains(&format!(".finds(Code::{code:?},"));
         let wrong = codes.iter();
-        let wrong = wrong.filter(|it| is_triggered(it) == NOT_SIMULATED.contains(it));
+        let wrong = wrong.filter(|code| is_triggered(code) == NOT_SIMULATED.contains(code));
         let wrong: Vec<_> = wrong.collect();
         ensure!(
             wrong.is_empty(),

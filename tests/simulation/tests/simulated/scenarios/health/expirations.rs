@@ -190,9 +190,9 @@ fn an_external_ca_that_does_not_respond_is_reported() -> Result<()> {
         let found = doctor.finds(Code::ExternalCaFailing, Critical, "cluster", step)?;
         // A certificate that can't be renewed counts in a forecast.
         let later = Doctor::with(&manager, "--at 100d").run()?.findings;
-        let mut codes = later.iter().map(|it| it.code);
+        let mut codes = later.iter().map(|finding| finding.code);
         ensure!(
-            codes.any(|it| it == Code::NodeCertificateExpiring),
+            codes.any(|code| code == Code::NodeCertificateExpiring),
             "{later:#?}"
         );
         // The cluster still has the root's key, so it can go back to signing certificates.

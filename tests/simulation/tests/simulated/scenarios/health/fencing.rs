@@ -18,9 +18,9 @@ const PROMPTLY: Duration = Duration::from_millis(500);
 fn place(group: &Managers, index: usize, flags: &str) -> Result<()> {
     let cli = &group.nodes[index].cli;
     let set_others = |availability: &str| {
-        let mut others = (0..group.nodes.len()).filter(|it| *it != index);
-        others.try_for_each(|it| {
-            let line = format!("node update --availability {availability} m{it}");
+        let mut others = (0..group.nodes.len()).filter(|other| *other != index);
+        others.try_for_each(|index| {
+            let line = format!("node update --availability {availability} m{index}");
             eventually("the node is updated", SOON, || cli.ok_line(&line).map(drop))
         })
     };

@@ -59,7 +59,7 @@ fn the_command_that_a_demotion_suggests_replaces_every_key() -> Result<()> {
         let advice = said(first, "node demote m1")?;
         let command = advice
             .lines()
-            .find_map(|it| it.strip_prefix("    waxseal "));
+            .find_map(|line| line.strip_prefix("    waxseal "));
         let command = command.context("no command is suggested")?;
         let preview = said(first, &format!("{command} --dry-run"))?;
         ensure!(
@@ -82,7 +82,7 @@ fn the_command_that_a_demotion_suggests_replaces_every_key() -> Result<()> {
         for ((old, new), line) in before.iter().zip(keys(first)?).zip(KEYS) {
             ensure!(*old != new, "`{line}` prints the same key");
         }
-        let first_step = output.lines().find(|it| it.starts_with("replacing "));
+        let first_step = output.lines().find(|line| line.starts_with("replacing "));
         ensure!(first_step == Some("replacing the CA for users"), "{output}");
         Doctor::on(first).lacks(Code::KeysExposed)?;
 

@@ -17,7 +17,8 @@ use crate::scenarios::support::{Managers, SOON};
 fn reachability(node: &Node) -> Result<Vec<String>> {
     let list = node.cli.ok_line("manager ls --format json")?;
     let list: managers::Managers = serde_json::from_str(&list)?;
-    let describe = |it: &managers::Manager| format!("{} {}", it.hostname, it.reachability);
+    let describe =
+        |manager: &managers::Manager| format!("{} {}", manager.hostname, manager.reachability);
     Ok(list.managers.iter().map(describe).collect())
 }
 
@@ -88,8 +89,9 @@ fn without_a_quorum_running_managers_are_told_apart_from_dead_ones() -> Result<(
         let lost = doctor.finds(Code::NoQuorum, Critical, "node m1", step)?;
         let diagnosis = doctor.run()?;
         let down = diagnosis.findings.iter();
-        let down = down.filter(|it| it.code == Code::NodeDown && !it.fix.contains("node rm"));
-        let down: Vec<_> = down.map(|it| it.subject.name.as_str()).collect();
+        let down = down
+            .filter(|finding| finding.code == Code::NodeDown && !finding.fix.contains("node rm"));
+        let down: Vec<_> = down.map(|finding| finding.subject.name.as_str()).collect();
         ensure!(
             down == ["m0", "m3"] && diagnosis.coverage == Coverage::LocalState,
             "{diagnosis:#?}"
@@ -256,7 +258,7 @@ fn two_followers_that_cannot_reach_each_other_are_reported() -> Result<()> {
             Doctor::on(&group.nodes[group.leader(0)?]),
             group.followers()?,
         );
-        let [one, other] = [0, 1].map(|it| &group.nodes[followers[it]]);
+        let [one, other] = [0, 1].map(|index| &group.nodes[followers[index]]);
         one.host.cut_to(other.host);
         let subject = format!("node {}", one.name);
         let found = doctor.finds(Code::ManagerLinkDown, Warning, &subject, "firewalls")?;
@@ -280,8 +282,9 @@ fn damaged_raft_files_are_reported_and_rewritten_before_a_restart() -> Result<()
             sleep(Duration::from_secs(150));
             Doctor::on(&node).lacks(Code::RaftLogDamaged)?;
             let files = fs::read_dir(node.data_root().join("swarm/raft"))?.flatten();
-            let files = files.filter(|it| it.file_name().to_string_lossy().starts_with(prefix));
-            let files = files.map(|it| it.path());
+            let files =
+                files.filter(|entry| entry.file_name().to_string_lossy().starts_with(prefix));
+            let files = files.map(|entry| entry.path());
             // The newest segment is still empty, and only the newest snapshot is in use.
             let path = if prefix == "log-" {
                 files.min()

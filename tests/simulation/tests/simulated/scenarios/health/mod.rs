@@ -63,10 +63,10 @@ impl Doctor {
         subject: &str,
         step: &str,
     ) -> Result<Found> {
-        let is_wanted = |it: &Finding| {
-            let name = format!("{} {}", it.subject.kind, it.subject.name);
-            (it.code, it.severity, name.trim_end()) == (code, severity, subject)
-                && it.fix.contains(step)
+        let is_wanted = |finding: &Finding| {
+            let name = format!("{} {}", finding.subject.kind, finding.subject.name);
+            (finding.code, finding.severity, name.trim_end()) == (code, severity, subject)
+                && finding.fix.contains(step)
         };
         let what = format!("no {severity:?} {code:?} about {subject} advises {step:?}");
         let findings = self.wait(&what, |all| all.iter().any(is_wanted))?;
@@ -87,14 +87,14 @@ impl Doctor {
     /// Requires that there is no finding with this code right now.
     pub(super) fn lacks(&self, code: Code) -> Result<()> {
         let findings = self.run()?.findings;
-        let found = findings.iter().find(|it| it.code == code);
+        let found = findings.iter().find(|finding| finding.code == code);
         ensure!(found.is_none(), "unexpected finding: {found:?}");
         Ok(())
     }
 
     /// Waits until only notices remain.
     pub(super) fn is_green(&self) -> Result<()> {
-        let is_green = |all: &[Finding]| all.iter().all(|it| it.severity == Notice);
+        let is_green = |all: &[Finding]| all.iter().all(|finding| finding.severity == Notice);
         self.wait("problems remain", is_green).map(drop)
     }
 
@@ -105,9 +105,10 @@ impl Doctor {
         let diagnosis: Diagnosis =
             serde_json::from_slice(&output.stdout).with_context(|| output.err())?;
         let findings = &diagnosis.findings;
-        let is_broken = findings.iter().any(|it| it.severity == Critical);
+        let is_broken = findings.iter().any(|finding| finding.severity == Critical);
         ensure!(
-            output.code == i32::from(is_broken) && findings.is_sorted_by_key(|it| it.severity),
+            output.code == i32::from(is_broken)
+                && findings.is_sorted_by_key(|finding| finding.severity),
             "doctor exited with {}: {findings:#?}",
             output.code
         );
@@ -139,9 +140,9 @@ impl Found {
     /// Waits until the finding is gone. Losing the leader, and with it the reports, doesn't count.
     pub(super) fn clears(self) -> Result<()> {
         let Finding { code, subject, .. } = &self.finding;
-        let remains = |it: &Finding| {
-            it.code == *code && it.subject == *subject
-                || matches!(it.code, Code::NoQuorum | Code::CheckIncomplete)
+        let remains = |finding: &Finding| {
+            finding.code == *code && finding.subject == *subject
+                || matches!(finding.code, Code::NoQuorum | Code::CheckIncomplete)
         };
         let what = format!("{code:?} doesn't clear");
         (self.doctor.wait(&what, |all| !all.iter().any(remains))).map(drop)

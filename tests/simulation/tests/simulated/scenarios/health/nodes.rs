@@ -249,7 +249,9 @@ fn an_election_does_not_hide_a_workers_problem() -> Result<()> {
         group.nodes[leader].stop()?;
         let findings = doctor.run()?.findings;
         ensure!(
-            findings.iter().any(|it| it.code == Code::ClockSkew),
+            findings
+                .iter()
+                .any(|finding| finding.code == Code::ClockSkew),
             "{findings:#?}"
         );
         worker.host.set_clock(time::Duration::ZERO);

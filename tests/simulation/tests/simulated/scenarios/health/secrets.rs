@@ -53,14 +53,16 @@ fn versions_are_reported_until_the_tasks_have_a_working_one() -> Result<()> {
         // The broken service comes after its cause, and has the same fix.
         eventually("the service is sent to the rollback", SOON, || {
             let mut findings = doctor.run()?.findings;
-            findings.retain(|it| it.severity == Critical);
-            let codes = Vec::from_iter(findings.iter().map(|it| it.code));
+            findings.retain(|finding| finding.severity == Critical);
+            let codes = Vec::from_iter(findings.iter().map(|finding| finding.code));
             ensure!(
                 codes == [Code::VersionRejected, Code::ServiceBelowReplicas],
                 "{findings:#?}"
             );
             ensure!(
-                findings.iter().all(|it| it.command.join(" ") == rollback),
+                findings
+                    .iter()
+                    .all(|finding| finding.command.join(" ") == rollback),
                 "{findings:#?}"
             );
             Ok(())

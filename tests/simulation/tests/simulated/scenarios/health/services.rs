@@ -158,7 +158,7 @@ fn an_update_waits_for_every_node_but_not_for_the_last_delay() -> Result<()> {
         response.expect(200)?;
 
         let (old, started) = (
-            [&manager, &worker].map(|it| it.tasks.running()),
+            [&manager, &worker].map(|node| node.tasks.running()),
             Instant::now(),
         );
         cli.ok_line("service update --force web")?;
@@ -171,7 +171,7 @@ fn an_update_waits_for_every_node_but_not_for_the_last_delay() -> Result<()> {
         worker.tasks.crash();
         std::thread::sleep(Duration::from_secs(70));
         cli.ok_line("service update --force web")?;
-        ensure!([&manager, &worker].map(|it| it.tasks.running().len()) == [1, 1]);
+        ensure!([&manager, &worker].map(|node| node.tasks.running().len()) == [1, 1]);
 
         let error = cli.fails(&["service", "update", "--force", "--timeout=30s", "web"])?;
         ensure!(error.contains("timed out"), "{error}");

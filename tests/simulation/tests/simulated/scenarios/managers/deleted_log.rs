@@ -32,7 +32,10 @@ fn delete_log(node: &Node) -> Result<()> {
 
 fn has_secret(node: &Node, prefix: &str) -> Result<()> {
     let names = node.secret_names()?;
-    ensure!(names.iter().any(|it| it.starts_with(prefix)), "{names:?}");
+    ensure!(
+        names.iter().any(|name| name.starts_with(prefix)),
+        "{names:?}"
+    );
     Ok(())
 }
 
@@ -165,7 +168,10 @@ fn the_manager_with_the_only_intact_log_is_not_demoted() -> Result<()> {
         ensure!(said.contains("was deleted"), "{said}");
         holds_for("the intact manager leads", FAILOVER, || {
             let nodes = standings(&intact.engine)?;
-            ensure!(nodes.iter().any(|it| it.id == id && it.leader), "{nodes:?}");
+            ensure!(
+                nodes.iter().any(|status| status.id == id && status.leader),
+                "{nodes:?}"
+            );
             Ok(())
         })?;
         let doctor = Doctor::on(intact);

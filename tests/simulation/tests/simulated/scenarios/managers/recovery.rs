@@ -51,7 +51,10 @@ fn cut_short(node: &mut Node, words: &[&str], moment: Duration) -> Result<bool> 
 /// Checks that an acknowledged secret exists. Names are never reused.
 fn has(node: &Node, name: &str) -> Result<()> {
     let names = node.secret_names()?;
-    ensure!(names.iter().any(|it| it == name), "no {name}: {names:?}");
+    ensure!(
+        names.iter().any(|other| other == name),
+        "no {name}: {names:?}"
+    );
     Ok(())
 }
 
@@ -141,7 +144,10 @@ fn a_manager_that_has_its_certificate_finishes_joining_after_an_outage() -> Resu
         eventually("the status shows the cause", SOON, || {
             let status = node.cli.run(&["status"])?.out().to_string();
             let expected = ["manager is not running", &remote];
-            ensure!(expected.iter().all(|it| status.contains(it)), "{status}");
+            ensure!(
+                expected.iter().all(|message| status.contains(message)),
+                "{status}"
+            );
             Ok(())
         })?;
         let (doctor, step) = (Doctor::on(&node), "fix the cause");

@@ -13,7 +13,7 @@ const HALF_YEAR_DAYS: u64 = 183;
 
 /// Approves the nodes that ask for it, until all running nodes are healthy.
 fn settle(nodes: &[Node]) -> Result<()> {
-    let running: Vec<_> = nodes.iter().filter(|it| it.is_running()).collect();
+    let running: Vec<_> = nodes.iter().filter(|node| node.is_running()).collect();
     eventually("the nodes recover", RECOVERY, || {
         for node in &running {
             if super::status(node)?
@@ -22,7 +22,7 @@ fn settle(nodes: &[Node]) -> Result<()> {
             {
                 running
                     .iter()
-                    .find_map(|it| it.cli.ok(&["node", "approve", &node.name]).ok());
+                    .find_map(|other| other.cli.ok(&["node", "approve", &node.name]).ok());
             }
         }
         are_healthy(&running)

@@ -61,7 +61,7 @@ fn are_healthy(nodes: &[&Node]) -> Result<()> {
         manager
             .secret_names()?
             .iter()
-            .any(|it| it.starts_with("precious"))
+            .any(|name| name.starts_with("precious"))
     );
     let (standings, ca) = (
         standings(&manager.engine)?,
@@ -83,14 +83,14 @@ fn are_healthy(nodes: &[&Node]) -> Result<()> {
                 node.name
             );
         }
-        let is_ready = standings
-            .iter()
-            .any(|it| it.id == id && it.state == "ready" && it.reachability != "unreachable");
+        let is_ready = standings.iter().any(|status| {
+            status.id == id && status.state == "ready" && status.reachability != "unreachable"
+        });
         ensure!(is_ready, "{}: {standings:?}", node.name);
         ensure!(
             ca.nodes
                 .iter()
-                .any(|it| it.id == id && it.progress == RotationState::Done),
+                .any(|progress| progress.id == id && progress.progress == RotationState::Done),
             "{} hasn't renewed",
             node.name
         );

@@ -44,7 +44,7 @@ fn stays_out(flags: &str, reject: impl FnOnce(&Node, &Node) -> Result<String>) -
 fn a_revoked_manager_stays_out() -> Result<()> {
     simulate(|| {
         stays_out("", |a, rejected| {
-            let serial = read_leaf(rejected, |it| it.raw_serial_as_string())?.replace(':', "");
+            let serial = read_leaf(rejected, |cert| cert.raw_serial_as_string())?.replace(':', "");
             a.cli.ok(&["cert", "revoke", "--force", &serial])
         })
     })

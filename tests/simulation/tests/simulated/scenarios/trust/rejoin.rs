@@ -149,7 +149,7 @@ fn a_compromised_root_is_rejected_until_the_restored_cluster_replaces_it() -> Re
         let compromised = || -> Result<Vec<String>> {
             let path = "swarm/certificates/swarm-trust-floor";
             let text = fs::read_to_string(worker.data_root().join(path))?;
-            let lines = text.lines().filter(|it| it.starts_with("compromised"));
+            let lines = text.lines().filter(|line| line.starts_with("compromised"));
             Ok(lines.map(str::to_owned).collect())
         };
         let known = compromised()?;
