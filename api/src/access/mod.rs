@@ -132,8 +132,8 @@ impl Guard {
         response
     }
 
-    /// Responds to a client of the main socket or with `--tlscacert`. These clients don't wait for the
-    /// audit log, because they must work without a quorum.
+    /// Responds to a client of the main socket or with `--tlscacert`. These clients don't wait for
+    /// the audit log, because they must work without a quorum.
     async fn respond_unrestricted(
         &self,
         principal: &Arc<Principal>,

@@ -2,7 +2,7 @@
 //!
 //! `tests/data/transcripts` contains every recorded exchange between the Docker CLI and Docker
 //! Engine 20.10, in order, one JSON object per line. Repeated polls with identical responses are
-//! kept only once. Besides `method`, `path`, `status`, `body`, and `response`, a line can have these
+//! kept only once. Besides `method`, `path`, `status`, `body`, and `answer`, a line can have these
 //! keys:
 //!
 //! | Key | Meaning |

@@ -239,8 +239,8 @@ mod tests {
 
     use super::*;
 
-    /// Returns lookups and a count of their attempts. `response` gets the number of earlier attempts,
-    /// and returns `None` if the registry hangs.
+    /// Returns lookups and a count of their attempts. `response` gets the number of earlier
+    /// attempts, and returns `None` if the registry hangs.
     fn images(
         response: fn(usize) -> Option<ImageChecks<ImageError>>,
     ) -> (Arc<Images>, Arc<AtomicUsize>) {

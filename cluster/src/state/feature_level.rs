@@ -274,7 +274,7 @@ impl Op {
 
 impl State {
     /// The cluster's feature level; 0 before the first command.
-    pub(crate) fn feature_level(&self) -> u32 {
+    pub fn feature_level(&self) -> u32 {
         self.cluster().map_or(0, |cluster| cluster.feature_level)
     }
 

@@ -147,7 +147,7 @@ impl<'a> UnsavedValues<'a> {
             has_new_value |= known.is_none_or(|value| value.digest != held.digest);
             true
         });
-        // A task that keeps running isn't a reason to block the node. If the node is blocked anyway,
+        // A task that keeps running isn't a reason to block the node. If it is blocked anyway,
         // the operator gets one complete list.
         let may_rejoin = if node.is_blocked() {
             !has_new_value && self.is_released(node)

@@ -1,4 +1,5 @@
-//! The files of a task's identity, and the order in which they're written. See `docs/reference/formats.md`.
+//! The files of a task's identity, and the order in which they're written. See
+//! `docs/reference/formats.md`.
 //!
 //! Changes are computed as a list of [`Step`]s. The daemon can be killed after any step, so every
 //! prefix of a list leaves the task with a complete, matching set of files. The certificate, key,

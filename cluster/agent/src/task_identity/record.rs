@@ -1,4 +1,5 @@
-//! The record from which a restarted daemon resumes a task's identity. See `docs/reference/formats.md`.
+//! The record from which a restarted daemon resumes a task's identity. See
+//! `docs/reference/formats.md`.
 
 use std::time::Duration;
 

@@ -36,7 +36,7 @@ impl OwnLeadership {
 
     /// Records the leadership unless that has been done, or the feature level is too low.
     pub(super) async fn record(&self, core: &Core) -> Result<(), Status> {
-        let level = core.read(|state| state.cluster().map_or(0, |cluster| cluster.feature_level));
+        let level = core.read(|state| state.feature_level());
         if level < REVOCATION_LEVEL {
             return Ok(());
         }

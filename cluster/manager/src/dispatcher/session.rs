@@ -382,7 +382,7 @@ impl Sessions {
         self.table.lock().blocked.insert(node_id.to_owned(), now);
     }
 
-    /// Returns a node's last heartbeat. A blocked node's requests for a session count as heartbeats.
+    /// Returns a node's last heartbeat. A blocked node's session requests count as heartbeats.
     pub(crate) fn heartbeat(&self, node_id: &str) -> Option<Heartbeat> {
         /// A node waits up to 8 seconds between requests, and it also tries the lost managers.
         const HELD_PERIOD: Duration = Duration::from_secs(30);

@@ -30,8 +30,7 @@ pub(super) async fn check(
         ..HeldValues::default()
     };
     let must_wait = |state: &State| {
-        let level = state.cluster().map_or(0, |cluster| cluster.feature_level);
-        level >= VARIABLES_LEVEL
+        state.feature_level() >= VARIABLES_LEVEL
             && (held.is_partial || !state.unsaved().keeps_tasks_running(node_id, &held.values))
     };
     if !dispatcher.pending_recoveries.is_empty() && core.read(must_wait) {

@@ -112,12 +112,7 @@ impl ResourceAllocator {
                     .replaced_attachments(&op)
                     .first()
                     .map(|task| task.id.clone());
-                (
-                    current,
-                    state
-                        .cluster()
-                        .is_some_and(|cluster| cluster.feature_level >= TRUST_LEVEL),
-                )
+                (current, state.feature_level() >= TRUST_LEVEL)
             });
             if current.is_some() {
                 sleep(CANCELLATION_WAIT).await;

@@ -97,10 +97,7 @@ impl Replica {
     /// instead of concluding that they were left behind.
     async fn record_parted(&self, core: &Core) {
         self.load_parted(core);
-        let is_known = core.read(|state| {
-            let cluster = state.cluster();
-            cluster.is_some_and(|cluster| cluster.feature_level >= PARTED_LEVEL)
-        });
+        let is_known = core.read(|state| state.feature_level() >= PARTED_LEVEL);
         if !is_known {
             return;
         }

@@ -53,7 +53,7 @@ impl Replica {
                     "the node is not recorded as a manager yet; try again",
                 )));
             }
-            Ok(state.cluster().map_or(0, |cluster| cluster.feature_level))
+            Ok(state.feature_level())
         })?;
         // 2. The manager must be able to read the entries that the others write.
         if feature_level < needed {
