@@ -20,3 +20,5 @@ pub(crate) const UNFIT_DELAY: Duration = Duration::from_millis(2_500);
 pub(crate) const QUORUM_LOSS_PAUSE: Duration = UNFIT_DELAY.saturating_add(FOLLOWER_LEASE);
 /// Timeout for a call that doesn't wait for the other member's disk.
 pub(crate) const CALL_TIMEOUT: Duration = Duration::from_millis(400);
+/// How long a possible successor tries to call a quorum, which may require new connections.
+pub(crate) const QUORUM_CHECK_TIMEOUT: Duration = Duration::from_millis(800);

@@ -100,7 +100,9 @@ impl Roles {
                     tracing::info!(
                         "the leader is being demoted to a worker; transferring leadership"
                     );
-                    self.replica.transfer_leadership(Some(to)).await?;
+                    if self.replica.transfer_leadership(Some(to)).await.is_err() {
+                        self.replica.transfer_leadership(None).await?;
+                    }
                 }
                 Some(RoleStep::Propose(_)) | None => {}
             }

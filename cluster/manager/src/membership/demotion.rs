@@ -139,8 +139,9 @@ impl Replica {
                 .collect()
         });
         let (reason, fix) = if problems.is_empty() {
-            let reason = "they have not confirmed that they have the Raft log and the audit log";
-            (reason.to_owned(), "wait for them to catch up")
+            let reason = "they have not confirmed that they have the Raft log and the audit log, \
+                          and that they can elect a leader";
+            (reason.to_owned(), "wait for them, check their network")
         } else {
             (
                 problems.join(" and "),

@@ -19,7 +19,7 @@ use crate::{
     codec::{self, SentAppend},
     compat,
     group::{Group, Lane},
-    timing::{CALL_TIMEOUT, FOLLOWER_LEASE},
+    timing::{CALL_TIMEOUT, FOLLOWER_LEASE, QUORUM_CHECK_TIMEOUT},
     types::{Append, Appended, RaftId, TypeConfig, command_bytes},
 };
 
@@ -169,7 +169,7 @@ impl Target {
             ask: last.is_none(),
             last: last.map(codec::log_id_out),
         };
-        let limit = last.map_or(CALL_TIMEOUT, |_| WRITE_TIMEOUT);
+        let limit = last.map_or(CALL_TIMEOUT + QUORUM_CHECK_TIMEOUT, |_| WRITE_TIMEOUT);
         let campaign =
             |channel: ManagerChannel| async move { channel.raft().campaign(request).await };
         self.call(limit, campaign).await.map(drop)

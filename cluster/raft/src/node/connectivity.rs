@@ -7,12 +7,13 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use futures::future::{join, join_all};
+use futures::future::{join, join_all, ready};
+use futures::stream::{FuturesUnordered, Stream, StreamExt};
 use tokio::time::{Instant, sleep, timeout};
 use waxseal_cluster::Backoff;
 use waxseal_wire::waxseal::{HelloRequest, ReachRequest, ReachResponse};
 
-use crate::{group::Lane, node::RaftNode, types::RaftId};
+use crate::{group::Lane, node::RaftNode, timing::QUORUM_CHECK_TIMEOUT, types::RaftId};
 
 const SURVEY_INTERVAL: Duration = Duration::from_secs(5);
 /// Number of consecutive surveys that must choose the same successor.
@@ -58,7 +59,22 @@ impl RaftNode {
 
     /// Returns the other voters that respond to a call from this manager.
     async fn callable_voters(&self) -> Vec<RaftId> {
-        let call = |voter| async move {
+        self.call_voters().collect().await
+    }
+
+    /// Returns true as soon as enough voters respond for this manager to win an election.
+    pub(super) async fn can_call_quorum(&self) -> bool {
+        let mut called = vec![self.me.raft_id];
+        let calls = self.call_voters().any(|voter| {
+            called.push(voter);
+            ready(self.with_quorum(|quorum| quorum.is_reached(|id| called.contains(id))))
+        });
+        timeout(QUORUM_CHECK_TIMEOUT, calls).await.unwrap_or(false)
+    }
+
+    /// Calls the other voters concurrently, and yields each one that responds.
+    fn call_voters(&self) -> impl Stream<Item = RaftId> {
+        let call = move |voter| async move {
             let greeting = async {
                 let channel = self.peers.channel(voter, Lane::Control).await.ok()?;
                 channel.hello().greet(HelloRequest::default()).await.ok()
@@ -69,13 +85,8 @@ impl RaftNode {
             }
             response.ok().flatten().map(|_| voter)
         };
-        let called = join_all(
-            self.with_quorum(|quorum| quorum.other_voters())
-                .into_iter()
-                .map(call),
-        )
-        .await;
-        called.into_iter().flatten().collect()
+        let others = self.with_quorum(|quorum| quorum.other_voters());
+        FuturesUnordered::from_iter(others.into_iter().map(call)).filter_map(ready)
     }
 
     async fn wait_for_better_connected_voter(&self) -> RaftId {

@@ -202,7 +202,7 @@ impl RaftNode {
         eligibility::may_take_over(self)
             .map_err(|reason| Status::failed_precondition(reason.to_string()))?;
         let is_accepted = match request.last.map(codec::log_id_in) {
-            _ if request.ask => true,
+            _ if request.ask => self.can_call_quorum().await,
             None => compat::take_over(&self.openraft).await,
             last => {
                 let request = TransferLeaderRequest::new(vote, self.me.raft_id, last);

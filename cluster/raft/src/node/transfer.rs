@@ -1,4 +1,4 @@
-//! Chooses a successor that is responsive, has the complete log, and has disk space.
+//! Chooses a successor that can call a quorum, has the complete log, and has disk space.
 
 use std::{
     sync::{Arc, atomic::Ordering},

@@ -227,3 +227,24 @@ fn managers_can_leave_right_after_their_demotion() -> Result<()> {
             .map(drop)
     })
 }
+
+#[test]
+#[ignore = "slow; run tests/run"]
+fn a_demoted_leader_stays_until_a_successor_can_call_a_quorum() -> Result<()> {
+    simulate(|| {
+        let group = Managers::start(4, &[])?;
+        let (leader, hosts) = (&group.nodes[0], [1, 2, 3].map(|n| group.nodes[n].host));
+        for (one, other) in [(0, 1), (0, 2), (1, 2)] {
+            hosts[one].cut_to(hosts[other]);
+        }
+        is_held(leader, "node demote m0", "can elect a leader")?;
+        for index in 0..10 {
+            next_write(&leader.engine, &format!("waiting-{index}"), SOON)?;
+            let status = leader.engine.get("/waxseal/v1/status")?;
+            ensure!(status["group"]["leader"] == status["node_id"], "{status}");
+            sleep(Duration::from_millis(700));
+        }
+        hosts[0].mend_to(hosts[1]);
+        becomes_worker(leader)
+    })
+}
