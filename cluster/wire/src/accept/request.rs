@@ -206,7 +206,12 @@ impl ConnectionService {
         let relayer = self
             .manager()
             .map_err(|status| Reason::TryAgain.attach(status))?;
-        let relayed = Relayed::open(&door.relay, relayer, path, envelope)?;
+        let mut relayed = Relayed::open(&door.relay, relayer, path, envelope)?;
+        // A manager's own agent calls it on loopback, an address that is useless to others.
+        let is_own = (relayed.identity.iter()).any(|caller| caller.node_id == relayer.node_id);
+        if is_own && relayed.address.ip().to_canonical().is_loopback() {
+            relayed.address.set_ip(self.peer.address.ip());
+        }
         let relayed_by = Some(relayer.node_id.clone());
         *request.uri_mut() = relayed
             .path

@@ -161,3 +161,18 @@ fn a_join_continues_through_a_manager_that_it_learned_of() -> Result<()> {
         has_members(&group.nodes[1], 4)
     })
 }
+
+#[test]
+fn a_follower_is_not_recorded_with_a_loopback_address() -> Result<()> {
+    simulate(|| {
+        let mut group = Managers::start(2, &[])?;
+        // After a restart, the agent calls its own manager, which relays the call.
+        group.nodes[1].restart()?;
+        sleep(SOON);
+        let node = group.nodes[0].engine.get("/nodes/m1")?;
+        let advertised = node["ManagerStatus"]["Addr"].as_str().unwrap_or_default();
+        let (host, _) = advertised.split_once(':').unwrap_or_default();
+        ensure!(node["Status"]["Addr"] == host, "{node}");
+        Ok(())
+    })
+}
