@@ -80,9 +80,13 @@ async fn status(State(api): State<ApiState>) -> Result<Response, Problem> {
             supported_feature_level: Some(waxseal_cluster::FEATURE_LEVEL),
             ..GroupStatus::default()
         };
-        if is_current {
-            (api.store).with_applied_state(0, &mut |state| add_settings(&mut status, state));
-        }
+        api.store.with_applied_state(0, &mut |state| {
+            if status.leader.is_none() {
+                status.last_change_at = state.last_time().map(|at| timestamp_text(Some(at)));
+            } else if is_current {
+                add_settings(&mut status, state);
+            }
+        });
         status
     });
     let urgent = URGENT.into_iter().filter(|it| local.has_warning(*it));

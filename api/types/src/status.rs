@@ -82,6 +82,9 @@ pub struct GroupStatus {
     /// The time when the last complete backup was stored, if one is recorded.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub last_backup_at: Option<DateTime>,
+    /// The time of the last change that this manager has applied. Omitted if there is a leader.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub last_change_at: Option<DateTime>,
 }
 
 /// This host's Docker Engine.

@@ -93,6 +93,10 @@ fn print(status: &NodeStatus) -> Result<(), Failure> {
                 )
             }),
         )
+        .add_all(
+            "Last change",
+            group.and_then(|it| it.last_change_at.as_deref()),
+        )
         .add_all("Behind", behind.map(|lag| counted(lag, "entry")))
         .add_all("Docker Engine", status.engine.as_ref().map(engine_text))
         .add_all("Feature level", group.and_then(feature_level))

@@ -174,8 +174,8 @@ fn for_state(local: &LocalNode, group: Option<&ManagerGroup>) -> &'static [&'sta
              in the warning, and join again",
         ],
         LocalNodeState::Active if group.is_some_and(|group| group.leader.is_none()) => &[
-            "start the other managers and unlock any that are locked; more than half of the \
-             managers must be online",
+            "start the other managers, unlock any that are locked, and check the network; more \
+             than half of the managers must be online and able to reach each other",
             "if the other managers' addresses changed, run waxseal manager peer HOST:PORT with \
              one of the new addresses",
             "if the other managers are permanently lost, run waxseal swarm init \

@@ -96,6 +96,8 @@ fn without_a_quorum_running_managers_are_told_apart_from_dead_ones() -> Result<(
             down == ["m0", "m3"] && diagnosis.coverage == Coverage::LocalState,
             "{diagnosis:#?}"
         );
+        let status = group.nodes[1].cli.ok_line("status")?;
+        ensure!(status.contains("Last change:"), "{status}");
         let listed = reachability(&group.nodes[1])?.join(", ");
         let expected = "m0 unreachable, m1 reachable, m2 reachable, m3 unreachable";
         ensure!(listed == expected, "{listed}");
