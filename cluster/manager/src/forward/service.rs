@@ -34,7 +34,8 @@ pub(crate) struct ControlService {
 impl ControlService {
     /// Rejects callers that aren't currently managers or that belong to another incarnation.
     fn check<T>(&self, request: &Request<T>, incarnation: u64) -> Result<(), Status> {
-        authorize::caller(&self.core, Peer::from_request(request)?, Call::Manager)?;
+        let caller = authorize::caller(&self.core, Peer::from_request(request)?, Call::Manager)?;
+        self.replica.contacts.record_forwarded(caller.node_id);
         self.core
             .read(|state| authorize::check_incarnation(state, incarnation))
     }

@@ -22,6 +22,8 @@ struct State {
     /// The last time that this manager was the leader or heard from one.
     led_at: Option<Instant>,
     responded_at: BTreeMap<RaftId, Instant>,
+    /// When each follower last forwarded a request, by node ID.
+    forwarded_at: BTreeMap<String, Instant>,
     /// Each member's last log entry, as reported by leaders.
     matched: BTreeMap<RaftId, LogId>,
     /// The last committed entry, as reported by leaders.
@@ -50,6 +52,16 @@ impl Contacts {
 
     pub(crate) fn record_response(&self, member: RaftId) {
         self.0.lock().responded_at.insert(member, Instant::now());
+    }
+
+    /// Records that a follower forwarded a request, and so may be waiting for a commit.
+    pub fn record_forwarded(&self, node_id: String) {
+        self.0.lock().forwarded_at.insert(node_id, Instant::now());
+    }
+
+    pub(crate) fn awaits_commits(&self, node_id: &str) -> bool {
+        let forwarded_at = self.0.lock().forwarded_at.get(node_id).copied();
+        forwarded_at.is_some_and(|at| at.elapsed() < REACHABLE_WINDOW)
     }
 
     pub(crate) fn record_leader(&self) {

@@ -29,6 +29,8 @@ const UNREACHABLE_RETRY_INTERVAL: Duration = Duration::from_millis(200);
 /// attempt sends the snapshot from the start and fills the member's disk again.
 const FIRST_SNAPSHOT_PAUSE: Duration = Duration::from_secs(1);
 const MAX_SNAPSHOT_PAUSE: Duration = Duration::from_secs(15);
+/// How long a commit announcement waits for the next entries, which would announce the commit too.
+const ANNOUNCEMENT_DELAY: Duration = Duration::from_millis(5);
 
 type RpcResult<T> = Result<T, RPCError<TypeConfig>>;
 
@@ -41,6 +43,7 @@ pub(crate) struct Network {
 /// Sends one kind of message to one member.
 pub(crate) struct Client {
     target: Target,
+    node_id: String,
     pre_votes: Arc<PreVotes>,
     sends_heartbeats: bool,
     /// How long to wait if the member has no space for the next snapshot.
@@ -55,6 +58,7 @@ impl RaftNetworkFactory<TypeConfig> for Network {
         let group = Arc::clone(&self.group);
         Client {
             target: Target { id, group },
+            node_id: member.node_id.clone(),
             pre_votes: Arc::clone(&self.pre_votes),
             sends_heartbeats: false,
             snapshot_pause: waxseal_cluster::Backoff::new(FIRST_SNAPSHOT_PAUSE, MAX_SNAPSHOT_PAUSE),
@@ -70,6 +74,17 @@ impl RaftNetworkFactory<TypeConfig> for Network {
 }
 
 impl Client {
+    /// Returns the next request. An empty request only announces a commit, so it is skipped if
+    /// another request follows soon, unless the member has clients that may be waiting.
+    async fn next(&self, input: &mut (impl Stream<Item = Append> + Unpin)) -> Option<Append> {
+        let rpc = input.next().await?;
+        if !rpc.entries.is_empty() || self.target.group.contacts.awaits_commits(&self.node_id) {
+            return Some(rpc);
+        }
+        let later = tokio::time::timeout(ANNOUNCEMENT_DELAY, input.next()).await;
+        later.ok().flatten().or(Some(rpc))
+    }
+
     fn send(&self, rpc: Append) -> BoxFuture<'_, RpcResult<Appended>> {
         if self.sends_heartbeats {
             self.target.heartbeat(rpc).map_err(failed).boxed()
@@ -87,7 +102,7 @@ impl RaftNetworkV2<TypeConfig> for Client {
     }
 
     /// Sends nonempty requests one at a time, because separate calls can arrive out of order.
-    /// An empty request only announces a commit, so the next entries don't wait for its response.
+    /// Entries don't wait for the response to an empty request.
     fn stream_append<'s, S>(
         &'s mut self,
         input: S,
@@ -97,7 +112,10 @@ impl RaftNetworkV2<TypeConfig> for Client {
         S: Stream<Item = Append> + Send + Unpin + 'static,
     {
         let client = &*self;
-        let calls = input.then(move |rpc| {
+        let requests = futures::stream::unfold(input.fuse(), move |mut input| async move {
+            Some((client.next(&mut input).await?, input))
+        });
+        let calls = requests.then(move |rpc| {
             let (has_entries, call) = (!rpc.entries.is_empty(), client.send(rpc));
             if has_entries {
                 call.map(|result| ready(result).boxed()).boxed()
