@@ -147,8 +147,8 @@ pub(crate) async fn start_first(
         let keys = member.local_manager.keys.lock().await;
         keys.save_certificate(&chain_pem).map_err(internal)?;
         node_file.phase = Phase::Member.into();
-        context
-            .storage
+        let storage = &context.storage;
+        storage
             .change_node_file(|file| file.phase = node_file.phase)
             .map_err(internal)
     };

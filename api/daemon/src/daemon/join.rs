@@ -261,10 +261,8 @@ impl WrittenJoin {
             kek_epoch: unlock.epoch,
         };
         // 2. Mark the join as in progress, then write the keys and certificates.
-        context
-            .storage
-            .write_node_file(&node_file)
-            .map_err(internal)?;
+        let storage = &context.storage;
+        storage.write_node_file(&node_file).map_err(internal)?;
         let file = KeyFile::new(header, &credentials.key().pkcs8_pem(), raft).map_err(internal)?;
         let keys = Keys::create(
             &context.config.disk,

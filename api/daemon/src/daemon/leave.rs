@@ -143,10 +143,8 @@ impl Daemon {
 
     /// If the daemon is interrupted after this, the next start completes the removal.
     fn mark_files_for_removal(&self) {
-        let marked = self
-            .context
-            .storage
-            .change_node_file(|file| file.phase = Phase::Incomplete.into());
+        let storage = &self.context.storage;
+        let marked = storage.change_node_file(|file| file.phase = Phase::Incomplete.into());
         if let Err(error) = marked {
             tracing::warn!(%error, "failed to update node.pb; removing the directory anyway");
         }

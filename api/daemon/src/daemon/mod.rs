@@ -111,9 +111,8 @@ impl Daemon {
             agent: Some(member.agent.status()),
             ..View::bare(self.after(LocalNodeEvent::Ready))
         };
-        self.context
-            .storage
-            .record_role(member.local_manager.is_manager());
+        let storage = &self.context.storage;
+        storage.record_role(member.local_manager.is_manager());
         self.watch_local_manager(&member.local_manager);
         self.assign_engine(&member.node_file);
         self.set_view(view);
@@ -282,8 +281,8 @@ impl Daemon {
         };
         let managers = member.agent.known_managers().add(addr);
         let kept = managers.iter().map(Into::into).collect();
-        self.context
-            .storage
+        let storage = &self.context.storage;
+        storage
             .change_node_file(|file| file.managers = kept)
             .map_err(internal)
     }

@@ -69,9 +69,8 @@ impl AddressFollower {
         tracing::info!(advertise = %moved.advertise, "the host's address has changed; restarting the manager with the new address");
         let prepare = || {
             let context = &self.local_manager.context;
-            Ok(context
-                .storage
-                .change_node_file(|file| moved.record(file))?)
+            let storage = &context.storage;
+            Ok(storage.change_node_file(|file| moved.record(file))?)
         };
         self.local_manager.restart(prepare).await?;
         if let Some(own) = self.local_manager.own_address() {

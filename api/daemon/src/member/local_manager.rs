@@ -198,9 +198,8 @@ impl LocalManager {
             // Replace the keys first, because nothing may be written with the old ones.
             self.keys.lock().await.renew_raft_keys(new_raft_keys()?)?;
             self.context.storage.clear_raft_dir()?;
-            self.context
-                .storage
-                .change_node_file(|file| file.log_void = false)?;
+            let storage = &self.context.storage;
+            storage.change_node_file(|file| file.log_void = false)?;
         }
         let mut start = file.manager_start();
         if let Start::Join(join) = &mut start {

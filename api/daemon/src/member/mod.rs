@@ -102,10 +102,8 @@ impl Member {
                     .to_owned(),
             ));
         }
-        let former = context
-            .storage
-            .node_file()
-            .map_err(|error| internal(&error))?;
+        let storage = &context.storage;
+        let former = storage.node_file().map_err(|error| internal(&error))?;
         let mut file = former.clone();
         if let Some(request) = request {
             apply_requested_addresses(&context.config, &mut file, request)?;
@@ -126,10 +124,8 @@ impl Member {
         }
         let own = self.local_manager.own_address();
         self.agent.use_managers(own.into_iter().collect());
-        self.node_file = context
-            .storage
-            .node_file()
-            .map_err(|error| internal(&error))?;
+
+        self.node_file = storage.node_file().map_err(|error| internal(&error))?;
         Ok(self.node_file.node_id.clone())
     }
 

@@ -103,9 +103,8 @@ impl LocalManager {
         let mut keys = self.keys.lock().await;
         keys.save_trust(trust.pem())?;
         keys.save_identity(credentials.chain_pem(), credentials.key())?;
-        self.context
-            .storage
-            .change_node_file(|file| file.renewal_due = false)?;
+        let storage = &self.context.storage;
+        storage.change_node_file(|file| file.renewal_due = false)?;
         Ok(())
     }
 }
@@ -186,8 +185,8 @@ impl IdentityStore for LocalManager {
     ) -> BoxFuture<'a, io::Result<()>> {
         Box::pin(async move {
             let managers = managers.iter().map(Into::into).collect();
-            self.context
-                .storage
+            let storage = &self.context.storage;
+            storage
                 .change_node_file(|file| file.managers = managers)
                 .map_err(io::Error::other)
         })

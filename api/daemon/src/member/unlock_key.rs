@@ -55,9 +55,8 @@ impl LocalManager {
         if keys.due(unlock.as_ref())?.renews_tls_key() {
             // Record this before the key file gets the new epoch. A crash between the two writes
             // then causes an extra renewal rather than a missed one.
-            self.context
-                .storage
-                .change_node_file(|file| file.renewal_due = true)?;
+            let storage = &self.context.storage;
+            storage.change_node_file(|file| file.renewal_due = true)?;
         }
         let former = keys.unlock_key().map(UnlockKey::duplicate);
         keys.follow(unlock)?;

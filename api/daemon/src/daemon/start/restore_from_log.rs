@@ -69,9 +69,8 @@ pub(crate) async fn restore_certificates(
                 return Err(lost.into());
             };
             // This certificate is temporary. Renew it as soon as the manager is running.
-            context
-                .storage
-                .change_node_file(|file| file.renewal_due = true)?;
+            let storage = &context.storage;
+            storage.change_node_file(|file| file.renewal_due = true)?;
             let key = own_key().map_err(KeysError::from)?;
             match NodeCredentials::new(&certified.chain_pem, key, &trust, now) {
                 Ok(credentials) => credentials,

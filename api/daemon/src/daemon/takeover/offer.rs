@@ -139,9 +139,8 @@ pub(super) fn write_node_files(
     written
         .keys
         .save_certificate(written.credentials.chain_pem())?;
-    context
-        .storage
-        .change_node_file(|file| file.phase = Phase::JoiningRaft.into())?;
+    let storage = &context.storage;
+    storage.change_node_file(|file| file.phase = Phase::JoiningRaft.into())?;
     Ok(())
 }
 

@@ -349,9 +349,8 @@ impl Run {
         let before = known.clone();
         add_addresses(&mut known, &progress.peers);
         if known != before {
-            self.context
-                .storage
-                .change_node_file(|file| file.managers = known)?;
+            let storage = &self.context.storage;
+            storage.change_node_file(|file| file.managers = known)?;
         }
         Ok(())
     }
@@ -537,16 +536,14 @@ impl Run {
                 // An earlier attempt may have received part of a lost manager's log.
                 let starts_over = !context.has_vote_request();
                 if starts_over && context.storage.raft_dir().exists() {
-                    context
-                        .storage
-                        .change_node_file(|file| file.log_void = true)?;
+                    let storage = &context.storage;
+                    storage.change_node_file(|file| file.log_void = true)?;
                 }
                 if starts_over {
                     keys.forget_history()?;
                 }
-                context
-                    .storage
-                    .change_node_file(|file| file.managers = vec![manager.clone()])?;
+                let storage = &context.storage;
+                storage.change_node_file(|file| file.managers = vec![manager.clone()])?;
                 None
             }
             Beginning::Resume => None,
@@ -569,8 +566,8 @@ impl Run {
         };
         let local_manager = LocalManager::new(context, keys, trust, credentials)?;
         if let Some(state) = state {
-            context
-                .storage
+            let storage = &context.storage;
+            storage
                 .change_node_file(|file| (file.managers, file.log_void) = (Vec::new(), false))?;
             local_manager.start_first(Start::Restore(state)).await?;
         }
