@@ -239,7 +239,12 @@ fn an_update_waits_for_the_replica_that_a_trial_stopped() {
     start(&mut simulation);
     simulation.bad.insert("bad".into(), 1);
     send(&mut simulation, &["first".into(), "bad".into()], |_| ());
-    assert!(!converges(&mut simulation, "a"));
+    let replica_fails = (0..10).any(|_| {
+        simulation.run(&Event::Wait(1), false);
+        let mut tasks = simulation.world.state.tasks_of_service("a");
+        tasks.any(|task| observed_state(task) == TaskState::Failed)
+    });
+    assert!(replica_fails);
     assert_eq!(simulation.world.running("a"), 2);
     let update = |spec: &mut ServiceSpec| container(spec).args = vec!["new".into()];
     simulation.world.change_service("a", update);
