@@ -75,8 +75,8 @@ impl control_server::Control for ControlService {
         request: Request<ReadIndexRequest>,
     ) -> Result<Response<ReadIndexResponse>, Status> {
         self.check(&request, request.get_ref().incarnation)?;
-        // Check the lease first, so that the version includes every acknowledged command.
-        if !self.core.leader_client.holds_lease() {
+        // Check this first, so that no manager has shown a newer version.
+        if !self.core.leader_client.is_current_leader().await {
             return Err(not_leader_status());
         }
         let version = self.core.read(|state| state.version());

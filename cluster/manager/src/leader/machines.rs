@@ -148,7 +148,7 @@ impl machines_server::Machines for Machines {
     ) -> Result<Response<FenceResponse>, Status> {
         let caller = Peer::from_request(&request)?.address.ip();
         // A deposed leader's state may lack the node's newest tasks.
-        if !self.core.leader_client.holds_lease() {
+        if !self.core.leader_client.is_current_leader().await {
             return Err(Status::unavailable(
                 "the swarm does not have a leader; try again",
             ));

@@ -142,10 +142,13 @@ impl LeaderClient {
         &self.time
     }
 
-    /// Returns true if this manager is the leader and no other manager can have acknowledged a
-    /// command, so its state includes every command acknowledged before the call.
-    pub(crate) fn holds_lease(&self) -> bool {
-        self.leads() && self.replica.as_ref().is_none_or(|it| it.has_lease())
+    /// Returns true if this manager is the leader and its state includes every command that any
+    /// manager acknowledged or showed before the call.
+    pub(crate) async fn is_current_leader(&self) -> bool {
+        match &self.replica {
+            Some(replica) => self.leads() && replica.is_current().await,
+            None => self.leads(),
+        }
     }
 
     /// Returns the managers in the latest membership, sorted by node ID.
@@ -386,36 +389,23 @@ impl LeaderClient {
         outcome
     }
 
-    /// Waits until this manager's state includes every command acknowledged before the call.
-    pub(crate) async fn linearize(&self) -> Result<(), ReadError> {
-        if self.holds_lease() {
-            return Ok(());
-        }
-        self.catch_up().await
-    }
-
-    fn catch_up(&self) -> BoxFuture<'_, Result<(), ReadError>> {
+    /// Waits until this manager's state is at least as new as any that was shown before the call.
+    pub(crate) fn linearize(&self) -> BoxFuture<'_, Result<(), ReadError>> {
         Box::pin(async move {
             let until = Instant::now() + LEADER_TIMEOUT;
-            loop {
+            while !self.is_current_leader().await {
                 let route = self.route_until(until).await;
-                match route.ok_or(ReadError::NoLeader)? {
-                    LeaderRoute::Remote(_) => {
-                        let asking = self.read_index.ask(self.fetch_leader_version());
-                        let version = time::timeout_at(until, asking).await;
-                        if let Some(version) = version.map_err(|_| ReadError::NoLeader)? {
-                            return if self.wait_applied(version).await {
-                                Ok(())
-                            } else {
-                                Err(ReadError::Behind)
-                            };
-                        }
+                if let LeaderRoute::Remote(_) = route.ok_or(ReadError::NoLeader)? {
+                    let asking = self.read_index.ask(self.fetch_leader_version());
+                    let version = time::timeout_at(until, asking).await;
+                    if let Some(version) = version.map_err(|_| ReadError::NoLeader)? {
+                        let is_applied = self.wait_applied(version).await;
+                        return is_applied.then_some(()).ok_or(ReadError::Behind);
                     }
-                    _ if self.holds_lease() => return Ok(()),
-                    _ => {}
                 }
                 time::sleep(RETRY_INTERVAL).await;
             }
+            Ok(())
         })
     }
 

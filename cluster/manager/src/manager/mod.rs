@@ -165,8 +165,8 @@ impl Manager {
             .read(|state| certify_temporarily(state, own, &self.tls, csr_pem))
     }
 
-    /// Waits until [`Manager::read`] reflects everything that any manager acknowledged before the
-    /// call. Returns immediately on the leader.
+    /// Waits until [`Manager::read`] reflects everything that any manager acknowledged or showed
+    /// before the call.
     ///
     /// # Errors
     /// See [`ReadError`].

@@ -1,10 +1,12 @@
 //! Tests that every manager serves requests, no matter which one is the leader.
 
 use std::{
+    pin::pin,
     sync::Arc,
     time::{Duration, Instant},
 };
 
+use futures::{FutureExt, future::maybe_done};
 use tokio::time::timeout;
 use tokio_stream::StreamExt;
 use tonic::{Code, Request};
@@ -86,6 +88,40 @@ async fn any_manager_writes_and_reads_acknowledged_data() {
     });
     for written in futures_all(writes).await {
         written.unwrap();
+    }
+    group.end().await;
+}
+
+/// Otherwise, a client could see a change on a follower and then miss it on the leader.
+#[tokio::test(flavor = "multi_thread", worker_threads = 8)]
+async fn a_read_on_the_leader_waits_for_a_change_that_a_follower_already_shows() {
+    let group = Group::of(3).await;
+    let leader = group.at(group.leader().await);
+    let follower = group.at(group.followers().await[0]);
+    let mut overtaken = 0;
+    for number in 0.. {
+        assert!(number < 100, "the follower was ahead {overtaken} times");
+        let id = format!("s{number}");
+        let mut writing = pin!(maybe_done(create_secret(leader, &id, 100)));
+        let _ = writing.as_mut().now_or_never();
+        // The leader can't apply the write until this read ends.
+        leader.read(|state| {
+            let begun = Instant::now();
+            while begun.elapsed() < Duration::from_millis(200) {
+                if follower.read(|other| other.version() > state.version()) {
+                    assert!(leader.linearize().now_or_never().is_none());
+                    overtaken += 1;
+                    break;
+                }
+                std::thread::yield_now();
+            }
+        });
+        writing.as_mut().await;
+        writing.take_output().unwrap().unwrap();
+        leader.linearize().await.unwrap();
+        if overtaken == 3 {
+            break;
+        }
     }
     group.end().await;
 }

@@ -3,7 +3,10 @@
 use std::{sync::atomic::Ordering, time::Duration};
 
 use futures::{FutureExt, future::BoxFuture};
-use openraft::{Instant as _, LinearizerOption, ReadPolicy, async_runtime::WatchReceiver};
+use openraft::{
+    Instant as _, LinearizerOption, ReadPolicy, async_runtime::WatchReceiver,
+    raft::linearizable_read::Linearizer,
+};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 use waxseal_raft_store::StoredMembership;
@@ -13,7 +16,7 @@ use crate::{
     node::RaftNode,
     ticks::next_tick,
     timing::{FOLLOWER_LEASE, READ_LEASE},
-    types::{Leader, RaftId},
+    types::{Leader, RaftId, TypeConfig},
 };
 
 /// Interval between checks while this manager is elected but can't act as the leader.
@@ -21,6 +24,8 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(25);
 /// Timeout for each attempt by a new leader to confirm that it has applied every acknowledged
 /// command.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a read waits for committed entries to be applied before it looks for the leader again.
+const APPLY_TIMEOUT: Duration = Duration::from_millis(500);
 /// A random delay keeps the followers from campaigning at the same moment. It is at least a fifth of
 /// this, so that the other followers' leases have expired too.
 const MAX_EARLY_DELAY: Duration = Duration::from_millis(250);
@@ -63,7 +68,7 @@ impl RaftNode {
             self.clocks.lead(term);
             self.clocks.set_only_voter(self.is_alone());
             let heard = self.heard_leader();
-            let has_lease = term.is_some() && self.has_lease();
+            let has_lease = term.is_some() && self.lease().is_some();
             if has_lease || heard.is_some() {
                 self.contacts.record_leader();
             }
@@ -106,17 +111,26 @@ impl RaftNode {
         self.publish(Leader::None);
     }
 
-    /// Returns true if this manager is the leader and no other leader can have been elected since a
-    /// quorum last responded. This check is cheap.
-    pub fn has_lease(&self) -> bool {
-        let lease =
-            LinearizerOption::new(Some(READ_LEASE), false).with_wait_timeout(Duration::ZERO);
+    /// Returns true if this manager is the leader and no manager can have shown a newer state before
+    /// the call. A follower can apply a committed entry first, so this may wait briefly.
+    pub async fn is_current(&self) -> bool {
+        let Some(lease) = self.lease() else {
+            return false;
+        };
+        let applied = lease.try_await_ready(&self.openraft, Some(APPLY_TIMEOUT));
+        // The only member keeps serving reads while its disk is too full to apply entries.
+        self.membership().nodes().count() == 1 || matches!(applied.await, Ok(Ok(_)))
+    }
+
+    /// Returns the lease if this manager is the leader and no other leader can have been elected
+    /// since a quorum last responded. This check is cheap.
+    fn lease(&self) -> Option<Linearizer<TypeConfig>> {
+        let limit = LinearizerOption::new(Some(READ_LEASE), false);
+        let limit = limit.with_wait_timeout(Duration::ZERO);
         // openraft doesn't wait if the lease is valid.
-        let checked = self
-            .openraft
-            .get_local_read_linearizer(lease)
-            .now_or_never();
-        matches!(checked, Some(Ok(_))) && !self.pre_votes.is_transferring.load(Ordering::Relaxed)
+        let checking = self.openraft.get_local_read_linearizer(limit);
+        let lease = checking.now_or_never()?.ok();
+        lease.filter(|_| !self.pre_votes.is_transferring.load(Ordering::Relaxed))
     }
 
     /// Returns the time until the lease needs another check. The only voter's lease never expires.

@@ -199,11 +199,8 @@ impl RaftNode {
     /// Waits until this manager is the leader and has applied every acknowledged command.
     pub async fn wait_until_leader(&self) -> Result<(), Failure> {
         loop {
-            match self
-                .openraft
-                .ensure_linearizable(ReadPolicy::ReadIndex)
-                .await
-            {
+            let confirming = self.openraft.ensure_linearizable(ReadPolicy::ReadIndex);
+            match confirming.await {
                 Ok(_) => return Ok(()),
                 Err(RaftError::Fatal(fatal)) => return Err(self.monitor.failure(fatal)),
                 Err(RaftError::APIError(_)) => tokio::time::sleep(CATCH_UP_POLL_INTERVAL).await,

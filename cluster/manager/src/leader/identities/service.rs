@@ -73,7 +73,7 @@ impl identities_server::Identities for IdentitiesService {
         identities.require_authority(&node_id).await?;
         let turn = Arc::clone(&identities.signing).acquire_owned().await;
         // 2. Without a quorum, this manager can't know whether the node or its tasks were removed.
-        if !identities.core.leader_client.holds_lease() {
+        if !identities.core.leader_client.is_current_leader().await {
             return Err(not_leader());
         }
         authorize::member(&identities.core, &request)?;
