@@ -26,7 +26,8 @@ mkdir -p "%{buildroot}"
 cp -a "%{staged}/." "%{buildroot}"
 
 %post
-# In all scripts, $1 is the number of versions that are installed after the step.
+# In all scripts, $1 is the number of versions that are installed after the step. Each script must
+# exit with 0, because a failure can leave the transaction incomplete. They print errors instead.
 if [ "$1" = 1 ]; then
     # If the package owned this directory, each upgrade would reset its permissions.
     mkdir -p /etc/waxseal
@@ -37,6 +38,7 @@ if [ -d /run/systemd/system ]; then
     if [ "$1" = 1 ]; then action=restart; else action=try-restart; fi
     %{helper} restart systemctl "$action" waxseal.service
 fi
+exit 0
 
 %preun
 if [ "$1" = 0 ]; then
@@ -49,6 +51,7 @@ if [ "$1" = 0 ]; then
     echo "waxseal: this node's state remains in ${data_root:-its data directory}, and its native tasks keep running"
     echo "waxseal: if you install the package again, also attach the engine and enable the backup timer again"
 fi
+exit 0
 
 %postun
 if [ "$1" = 0 ]; then
@@ -62,6 +65,7 @@ fi
 if [ -d /run/systemd/system ]; then
     systemctl daemon-reload
 fi
+exit 0
 
 %files
 %config(noreplace) /etc/needrestart/conf.d/waxseal.conf
