@@ -74,7 +74,8 @@ pub(crate) struct RotateArgs {
     /// nodes that miss the deadline can't rejoin automatically
     #[arg(long)]
     compromised: bool,
-    /// Change --deadline, --laggards, or --pace for the rotation in progress
+    /// Change --deadline, --laggards, or --pace for the rotation in progress; settings that you omit
+    /// stay the same
     #[arg(long, conflicts_with_all = ["abort", "cert"])]
     running: bool,
     /// Cancel the rotation in progress and keep the current root

@@ -68,6 +68,34 @@ fn options(body: &RotateRequest, now: OffsetDateTime) -> Result<RotationOptions,
     })
 }
 
+/// Returns the new options for the rotation in progress. Options that `body` omits stay the same.
+fn changed_options(
+    current: &RootRotation,
+    body: &RotateRequest,
+    now: OffsetDateTime,
+) -> Result<RotationOptions, ApiError> {
+    let mut changed = options(body, now)?;
+    changed.pace = body.pace.unwrap_or(current.pace);
+    if current.laggards() == Laggards::Wait || body.laggards.as_deref() == Some("wait") {
+        return Ok(changed);
+    }
+    if body.deadline_secs.is_none() {
+        // A new leak can't wait longer than the default deadline. Late nodes then get the default
+        // treatment too, because the operator never chose to evict them so soon.
+        let deadlines = changed.deadline.zip(current.deadline);
+        let is_sooner = deadlines.is_none_or(|(default, old)| default.seconds < old.seconds);
+        if body.compromised && !current.compromised && is_sooner {
+            return Ok(changed);
+        }
+        // A restore clears the deadline.
+        changed.deadline = current.deadline.or(changed.deadline);
+    }
+    if body.laggards.is_none() {
+        changed.laggards = current.laggards();
+    }
+    Ok(changed)
+}
+
 fn request(body: &RotateRequest, now: OffsetDateTime) -> Result<Request, ApiError> {
     Ok(Request {
         options: options(body, now)?,
@@ -84,7 +112,7 @@ pub(super) async fn rotate(
 ) -> Result<Response, Problem> {
     let request = request(&body, api.node.now())?;
     let edit = if body.running {
-        Edit::End(request.options)
+        Edit::Options(body)
     } else {
         Edit::Rotate(body, request)
     };
@@ -192,7 +220,7 @@ fn requested_ca(
 
 enum Edit {
     Rotate(RotateRequest, Request),
-    End(RotationOptions),
+    Options(RotateRequest),
     Abort,
 }
 
@@ -206,7 +234,10 @@ async fn apply_edit(
             let wanted = requested_ca(cluster, body, api.node.now())?;
             change_root(api, cluster, &wanted, *request).await
         }
-        Edit::End(options) => update_rotation_options(cluster, *options),
+        Edit::Options(body) => {
+            let options = changed_options(active_rotation(cluster)?, body, api.node.now())?;
+            update_rotation_options(cluster, options)
+        }
         Edit::Abort => {
             let is_announced = active_rotation(cluster)?.is_announced();
             let current = SigningCa::current(cluster);
@@ -278,4 +309,50 @@ async fn change(api: &ApiState, actor: Actor, edit: &Edit) -> Result<(), ApiErro
         }
     }
     Err(Refusal::Stale.into())
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_running_rotation_keeps_the_options_that_a_request_omits() {
+        use Laggards::{Evict, Quarantine, Wait};
+        let now = OffsetDateTime::UNIX_EPOCH;
+        let after = |secs: Option<i64>| secs.map(|secs| timestamp(now + Duration::seconds(secs)));
+        #[rustfmt::skip]
+        let cases = [
+            // The current (laggards, deadline, compromised), the request, and the expected
+            // (laggards, deadline, pace).
+            ((Quarantine, Some(90), true), json!({"pace": 50}), (Quarantine, Some(90), 50)),
+            ((Quarantine, Some(90), true), json!({"compromised": true}), (Quarantine, Some(90), 3)),
+            ((Quarantine, Some(90), false), json!({"laggards": "evict"}), (Evict, Some(90), 3)),
+            ((Evict, Some(90), false), json!({"deadline_secs": 5}), (Evict, Some(5), 3)),
+            ((Evict, Some(9000), false), json!({"compromised": true}), (Quarantine, Some(600), 3)),
+            ((Evict, Some(90), false), json!({"compromised": true}), (Evict, Some(90), 3)),
+            ((Quarantine, None, true), json!({"laggards": "quarantine"}), (Quarantine, Some(600), 3)),
+            ((Quarantine, None, true), json!({"compromised": true}), (Quarantine, Some(600), 3)),
+            ((Quarantine, None, true), json!({"pace": 50}), (Quarantine, None, 50)),
+            ((Evict, Some(90), false), json!({"laggards": "wait"}), (Wait, None, 3)),
+            ((Wait, None, false), json!({"pace": 50}), (Wait, None, 50)),
+            ((Wait, None, false), json!({"deadline_secs": 5}), (Quarantine, Some(5), 3)),
+            ((Wait, None, false), json!({"laggards": "evict"}), (Evict, Some(600), 3)),
+            ((Wait, None, false), json!({"compromised": true}), (Quarantine, Some(600), 3)),
+        ];
+        for ((laggards, deadline, compromised), request, expected) in cases {
+            let mut current = RootRotation::default();
+            current.set_laggards(laggards);
+            (current.deadline, current.compromised) = (after(deadline), compromised);
+            current.pace = 3;
+            let body = serde_json::from_value(request.clone()).unwrap();
+            let changed = changed_options(&current, &body, now).unwrap();
+            assert_eq!(
+                (changed.laggards, changed.deadline, changed.pace),
+                (expected.0, after(expected.1), expected.2),
+                "{request} after {laggards:?}"
+            );
+        }
+    }
 }

@@ -104,10 +104,18 @@ fn laggards_are_removed_at_the_deadline_if_the_operator_says_so() -> Result<()> 
             ensure!(status["nodes_done"] == 2, "{status}");
             Ok(())
         })?;
-        // 2. With new settings the rotation finishes, and the offline node is evicted.
-        let evict = ["--laggards", "evict", "--deadline", "1s"];
-        let running = ["ca", "rotate", "--running"];
-        manager.cli.ok(&[&running[..], &evict].concat())?;
+        // 2. Each change keeps the other settings.
+        (manager.cli).ok_line("ca rotate --running --detach --laggards evict --deadline 1h")?;
+        let mut expected = status(&manager)?;
+        ensure!(expected["pace"] == 1, "{expected}");
+        (manager.cli).ok_line("ca rotate --running --detach --pace 2")?;
+        expected["pace"] = 2.into();
+        let changed = status(&manager)?;
+        for field in ["pace", "laggards", "deadline"] {
+            ensure!(changed[field] == expected[field], "{changed}");
+        }
+        // 3. With an earlier deadline, the rotation finishes, and the offline node is evicted.
+        manager.cli.ok_line("ca rotate --running --deadline 1s")?;
         ensure!(trust_root(&manager.engine)? != old_root, "not rotated");
         all_trust_the_root(&manager, 2)?;
         away.up()?;
