@@ -159,7 +159,8 @@ pub enum WarningCode {
     NodeStarting,
     /// This node stopped because of an error.
     NodeFailed,
-    /// The managers reject this node, because it was removed or its certificate was revoked.
+    /// The managers reject this node, because it was removed, its certificate was revoked, or a
+    /// recovery lost its record.
     NodeRejected,
     /// This manager can't read its Raft log or vote until it gets the unlock key.
     ManagerLocked,

@@ -138,7 +138,7 @@ fn all_managers_are_lost_and_nobody_comes_back_unseen() -> Result<()> {
             let status = newer.cli.ok(&["status"])?;
             ensure!(
                 status.contains("no record of node")
-                    && status.contains("leave --force on this node"),
+                    && status.contains("run waxseal node rejoin --token"),
                 "{status}"
             );
             Ok(())

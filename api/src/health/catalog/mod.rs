@@ -102,7 +102,9 @@ pub(super) fn entry(code: Code) -> Entry {
         Code::NodeFailed => (Critical, Public, "status", "This node isn't running",
             "fix the cause, and restart the daemon"),
         Code::NodeRejected => (Critical, Public, "status", "The managers reject this node",
-            "run waxseal swarm leave --force on that node, and join it again"),
+            "if that node is a worker in a cluster that was restored or recovered, run waxseal \
+             node rejoin --token-file FILE HOST:PORT on it; otherwise, run waxseal swarm leave \
+             --force on that node, and join it again"),
         Code::ManagerLocked => (Critical, Public, "", "This manager is locked",
             "run waxseal unlock on that manager; after a power failure, unlock a majority of the \
              managers"),

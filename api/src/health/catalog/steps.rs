@@ -41,7 +41,10 @@ pub enum Situation {
     /// The cluster was re-created without this manager.
     LeftBehind,
     /// The managers permanently reject this node.
-    Rejected,
+    Rejected {
+        /// True if the node is a worker, which can rejoin a recovered cluster without leaving.
+        is_worker: bool,
+    },
     /// The managers block this worker until an operator lets it rejoin.
     BlockedWorker,
     /// This manager was demoted while it was offline.
@@ -114,7 +117,14 @@ fn for_situation(situation: &Situation) -> Vec<String> {
             "run waxseal swarm leave --force on this node, then waxseal swarm join; this manager \
              is no longer part of the swarm",
         ]),
-        Situation::Rejected => owned(&[
+        Situation::Rejected { is_worker: true } => owned(&[
+            "if the cluster was restored or recovered, don't leave it, because this node's tasks \
+             may have the only copy of a secret; save the output of waxseal swarm join-token -q \
+             worker from a manager, and run waxseal node rejoin --token-file FILE HOST:PORT here",
+            "otherwise, run waxseal swarm leave --force on this node; then run waxseal swarm \
+             join-token ROLE on a manager, and run the printed command on this node",
+        ]),
+        Situation::Rejected { is_worker: false } => owned(&[
             "run waxseal swarm leave --force on this node, then the waxseal swarm join command \
              that waxseal swarm join-token ROLE prints on a manager; the managers reject this node",
         ]),

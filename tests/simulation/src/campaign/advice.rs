@@ -56,6 +56,9 @@ const ACTIONS: &[(&str, Action)] = &[
         Action::Rejoin,
     ),
     ("or run waxseal swarm leave --force", Action::Rejoin),
+    ("otherwise, run waxseal swarm leave --force", Action::Rejoin),
+    // `Cluster::recover` rejoins the workers.
+    ("if the cluster was restored or recovered", Action::Nothing),
     ("to keep the other host", Action::Rejoin),
     (
         "run waxseal swarm leave --force on",

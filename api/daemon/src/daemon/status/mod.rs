@@ -151,7 +151,9 @@ impl Daemon {
             _ if problems.owned_elsewhere.is_some() => Situation::IdentityInUse,
             _ if view.is_left_in_takeover() => Situation::Takeover,
             _ if view.is_left_behind() => Situation::LeftBehind,
-            _ if problems.refusal.is_some() => Situation::Rejected,
+            _ if problems.refusal.is_some() => Situation::Rejected {
+                is_worker: !view.is_manager(),
+            },
             LocalNodeState::Active if view.is_blocked_worker() => Situation::BlockedWorker,
             _ if manager.iter().any(|it| it.raft.missed_its_demotion()) => {
                 Situation::MissedDemotion
