@@ -187,8 +187,18 @@ impl LocalManager {
         prepare: impl FnOnce() -> Result<(), MemberError>,
     ) -> Result<(), MemberError> {
         let _turn = self.keep_stopped().await;
+        self.require_raft_keys().await?;
         prepare()?;
         self.start_from_files(&self.stopped).await
+    }
+
+    /// Returns an error if the Raft keys are missing. A demotion removes them before it installs
+    /// the worker certificate.
+    async fn require_raft_keys(&self) -> Result<(), MemberError> {
+        match self.keys.lock().await.file().raft {
+            Some(_) => Ok(()),
+            None => Err(MemberError::NoRaftKeys),
+        }
     }
 
     /// Stops a manager that was removed from the Raft group, so that the next start joins as a new
@@ -210,12 +220,9 @@ impl LocalManager {
     async fn start_from_files(&self, canceled: &CancellationToken) -> Result<(), MemberError> {
         let file = self.context.storage.node_file()?;
         if file.log_void {
-            let mut keys = self.keys.lock().await;
-            // A demotion removes the keys before it installs the worker certificate.
-            keys.file().raft.as_ref().ok_or(MemberError::NoRaftKeys)?;
+            self.require_raft_keys().await?;
             // Replace the keys first, because nothing may be written with the old ones.
-            keys.renew_raft_keys(new_raft_keys()?)?;
-            drop(keys);
+            self.keys.lock().await.renew_raft_keys(new_raft_keys()?)?;
             self.context.storage.clear_raft_dir()?;
             let storage = &self.context.storage;
             storage.change_node_file(|file| file.log_void = false)?;
