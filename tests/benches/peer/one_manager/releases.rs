@@ -14,7 +14,7 @@ use crate::{
 };
 
 /// The programs that the current build is compared with, unless `WAXSEAL_BASELINES` is set.
-const BASELINES: &str = "4d508e7,stock";
+const BASELINES: &str = "b1ebaf7,stock";
 /// Number of 1 KiB secrets for measuring memory, unless `WAXSEAL_MEMORY_SECRETS` is set.
 const SECRETS: usize = 10_000;
 /// Time for a new cluster to become idle, and the time during which its wakeups are counted.
