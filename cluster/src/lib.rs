@@ -2,8 +2,8 @@
 //! commands come next.
 //!
 //! This crate doesn't use clocks, randomness, or I/O, so [`State::apply`] is deterministic. The
-//! leader adds the time, IDs, serial numbers, and random bytes to a [`Command`](objects::Command)
-//! before proposing it.
+//! managers add the time, IDs, serial numbers, and random bytes to a [`Command`](objects::Command)
+//! before it's replicated.
 //!
 //! The modules form layers, and each imports only from earlier ones: `objects`, then `state`, then
 //! the rules (`access`, `audit`, `identity`, `networks`, `sources`, `trust`, `versions`, and

@@ -418,10 +418,14 @@ impl State {
                 ),
             )
         })?;
-        if secret.is_some_and(|secret| secret.is_placeholder(target)) {
+        if let Some(secret) = secret.filter(|secret| secret.is_placeholder(target)) {
             return Err(
-                Refusal::precondition(format!("version {target} is only a placeholder"))
-                    .hint("to get another certificate, run `waxseal secret refresh --force`"),
+                Refusal::precondition(format!("version {target} is only a placeholder")).hint(
+                    format!(
+                        "to get another certificate, run `waxseal secret refresh --force {}`",
+                        secret.id
+                    ),
+                ),
             );
         }
         if version == 0 && target < history.valid_from {

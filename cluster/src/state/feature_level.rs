@@ -21,7 +21,7 @@ use crate::{
 };
 
 /// The highest feature level that this binary supports. `docs/concepts/feature-levels.md` lists
-/// what each level added.
+/// what each release added.
 pub const FEATURE_LEVEL: u32 = 17;
 
 /// Minimum level for certificate records and limited join tokens.

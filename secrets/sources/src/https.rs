@@ -20,7 +20,8 @@ use crate::error::{FetchError, SettingsError};
 /// Maximum size of the CA certificates, which are stored in the cluster's state.
 const MAX_CA_BYTES: usize = 64 << 10;
 
-pub(crate) const CHECK_SERVER: &str = "check the server and the source's addresses";
+pub(crate) const CHECK_SERVER: &str =
+    "check the server, and check its address in the source's settings";
 
 /// Prepares a client that doesn't follow redirects. It trusts the certificates in `own`, or the
 /// host's CAs if there are none.

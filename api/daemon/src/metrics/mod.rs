@@ -180,7 +180,7 @@ fn node(page: &mut Page, daemon: &Daemon, view: &View, manager: Option<&Manager>
     let help = "Whether this node has a session with a manager";
     let registered = u8::from(agent.session.is_registered());
     page.gauge("waxseal_session_registered", help, registered);
-    let help = "Number of tasks running on this node";
+    let help = "Number of native tasks running on this node";
     page.gauge("waxseal_node_tasks_running", help, agent.running_tasks);
 }
 

@@ -40,7 +40,8 @@ pub(crate) enum Command {
     #[command(after_help = "\
 Engines hold three keys at a time, so replacing all of them takes three rotations. This command \
 starts them and waits until every connected engine has confirmed the last one. Traffic is not \
-interrupted. If a node was lost, remove it first with `docker node rm --force`.
+interrupted. If a node was lost, remove it first with `docker node rm --force`. If that node was a \
+manager, use `waxseal swarm rotate-keys --compromised` instead of this command.
 
 The managers also rotate once every 12 hours.")]
     RotateKeys(keys::RotateArgs),

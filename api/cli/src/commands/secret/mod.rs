@@ -144,7 +144,7 @@ pub(crate) struct CreateSecretArgs {
 pub(crate) struct ListSecretsArgs {
     #[command(flatten)]
     common: ListArgs,
-    /// List the removed generated secrets whose values are retained
+    /// List the removed secrets whose generated values or ACME certificates are retained
     #[arg(long, conflicts_with_all = ["filters", "unused_for"])]
     retained: bool,
 }
@@ -152,11 +152,12 @@ pub(crate) struct ListSecretsArgs {
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 When you remove a generated secret, its versions are retained for 30 days, because a volume may
-still need one of them. A new generated secret with the same name gets them back.")]
+still need one of them. A new generated secret with the same name gets them back. Certificates from
+an ACME source are retained too.")]
 pub(crate) struct RemoveSecretsArgs {
     #[command(flatten)]
     common: RemoveArgs,
-    /// Erase generated values now, including values that are already retained
+    /// Erase generated values and ACME certificates now, even if they're already retained
     #[arg(long)]
     purge: bool,
     /// Erase only the retained values, and keep any secrets that have the same names

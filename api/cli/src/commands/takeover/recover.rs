@@ -31,9 +31,9 @@ until you redirect that address to a surviving manager. On every surviving node,
 
 /// Continue a move without managers whose hosts are permanently lost
 ///
-/// Start and unlock the daemon on every surviving manager's host. Then run this command on one of
+/// Start and unlock the daemon on every surviving manager's host. Then run this command on each of
 /// those hosts. If another host has a more recent state, the command changes nothing and tells you
-/// which host to use. The lost nodes are removed from the swarm.
+/// which host to continue on. The lost nodes are removed from the swarm.
 ///
 /// A takeover then completes. The way back completes if a Docker manager survives. Otherwise,
 /// Waxseal stays in control, and the containers restart on hosts that had begun to move.
