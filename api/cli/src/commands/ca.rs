@@ -202,7 +202,14 @@ pub(crate) async fn warn_about_ca(client: &Client) {
 
 async fn change(client: &Client, args: &RotateArgs, body: &RotateRequest) -> Result<(), Failure> {
     if args.abort {
+        let was_compromised = client.root_status().await.unwrap_or_default().compromised;
         client.post_empty(&format!("{ROUTE}/abort")).await?;
+        if was_compromised {
+            output::note(
+                "warning: the cluster still trusts the leaked key; to replace it, run `waxseal ca \
+                 rotate --compromised` again",
+            );
+        }
         return output::line(
             "the rotation was canceled, and the current root is kept; nodes that had already \
              renewed will renew again (see `waxseal ca status`)",

@@ -127,3 +127,22 @@ fn laggards_are_removed_at_the_deadline_if_the_operator_says_so() -> Result<()> 
         all_trust_the_root(&manager, 2)
     })
 }
+
+#[test]
+#[ignore = "slow; run tests/run"]
+fn canceling_a_compromised_rotation_warns_about_the_leaked_key() -> Result<()> {
+    simulate(|| {
+        let (manager, _away, _here) = one_is_away()?;
+        for (flags, is_leaked) in [("", false), (" --compromised", true)] {
+            manager.cli.ok_line(&format!("ca rotate --detach{flags}"))?;
+            let output = manager.cli.run(&["ca", "rotate", "--abort"])?;
+            let stderr = String::from_utf8(output.stderr)?;
+            ensure!(
+                String::from_utf8(output.stdout)?.contains("was canceled"),
+                "{stderr}"
+            );
+            ensure!(stderr.contains("leaked key") == is_leaked, "{stderr}");
+        }
+        Ok(())
+    })
+}
