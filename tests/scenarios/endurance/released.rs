@@ -45,6 +45,12 @@ const LIVE_FIELDS: &[(&str, &str)] = &[
     ("/waxseal/v1/configs", "tasks.problem"),
     ("/waxseal/v1/secrets", "tasks.pending"),
     ("/waxseal/v1/secrets", "tasks.problem"),
+    ("/waxseal/v1/configs", "tasks.read"),
+    ("/waxseal/v1/secrets", "tasks.read"),
+    ("/waxseal/v1/keys", "offline_nodes"),
+    // Each new leader checks the certificates from ACME sources.
+    ("/waxseal/v1/secrets/origins", "status.last_success"),
+    ("/waxseal/v1/sources", "status.last_success"),
     // This lists the current managers, and a restore leaves only one.
     ("/waxseal/v1/sources", "managers_without_program"),
     // A manager enrolls again after each start.
@@ -92,6 +98,12 @@ fn the_directories_of_b1ebaf7_open_completely() -> Result<()> {
     directories_open("b1ebaf7")
 }
 
+#[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
+fn the_directories_of_47da60b9_open_completely() -> Result<()> {
+    directories_open("47da60b9")
+}
+
 /// The earlier release couldn't create backups.
 #[test]
 #[ignore = "needs root and Docker Engine; run tests/run"]
@@ -109,6 +121,12 @@ fn a_backup_of_4d508e7_is_restored_completely() -> Result<()> {
 #[ignore = "needs root and Docker Engine; run tests/run"]
 fn a_backup_of_b1ebaf7_is_restored_completely() -> Result<()> {
     backup_is_restored("b1ebaf7")
+}
+
+#[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
+fn a_backup_of_47da60b9_is_restored_completely() -> Result<()> {
+    backup_is_restored("47da60b9")
 }
 
 fn backup_is_restored(release: &str) -> Result<()> {

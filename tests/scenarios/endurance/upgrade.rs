@@ -11,7 +11,8 @@ use std::{
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 use waxseal_cluster::{
-    ACCESS_LEVEL, FEATURE_LEVEL, IDENTITY_LEVEL, TRUST_LEVEL, feature_level_plugin,
+    ACCESS_LEVEL, FEATURE_LEVEL, IDENTITY_LEVEL, REVOCATION_LEVEL, TRUST_LEVEL,
+    feature_level_plugin,
 };
 use waxseal_tests::{
     Engine, EngineSwarm, GatedLayout, Scene, Waxseal, Workload, Writer, eventually, leader,
@@ -53,6 +54,12 @@ fn managers_of_4d508e7_are_upgraded_under_load() -> Result<()> {
 #[ignore = "needs root, Docker Engine, and tests/install/releases; run tests/run --long"]
 fn managers_of_b1ebaf7_are_upgraded_under_load() -> Result<()> {
     upgrade("b1ebaf7", 16)
+}
+
+#[test]
+#[ignore = "needs root, Docker Engine, and tests/install/releases; run tests/run --long"]
+fn managers_of_47da60b9_are_upgraded_under_load() -> Result<()> {
+    upgrade("47da60b9", 17)
 }
 
 fn upgrade(release: &str, old_level: u32) -> Result<()> {
@@ -271,7 +278,8 @@ impl<'a> Cluster<'a> {
             }
             let is_early = self.old_level < TRUST_LEVEL && has_file(node, HISTORY);
             ensure!(!is_early, "the history started too early");
-            ensure!(!has_file(node, FLOOR), "the floor was set too early");
+            let is_early = self.old_level < REVOCATION_LEVEL && has_file(node, FLOOR);
+            ensure!(!is_early, "the floor was set too early");
             let name = format!("mixed{}-{index}", self.secret_version);
             create_reader(node, &name, "--network front --endpoint-mode dnsrr bb:1")?;
             running(node, &name, NODES)?;
