@@ -244,6 +244,18 @@ impl Dockerd {
         self.wait_for_api()
     }
 
+    /// Like `up`, for several engines concurrently.
+    ///
+    /// # Errors
+    /// Fails with the tail of an engine's log if it doesn't respond.
+    pub fn all_up(engines: &mut [Dockerd]) -> Result<()> {
+        for engine in &mut *engines {
+            ensure!(engine.running.is_none(), "the engine runs already");
+            engine.launch()?;
+        }
+        engines.iter_mut().try_for_each(Dockerd::wait_for_api)
+    }
+
     fn launch(&mut self) -> Result<()> {
         let path = |name: &str| self.dir.join(name).display().to_string();
         let mut words = self.program.clone();

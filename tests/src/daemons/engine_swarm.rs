@@ -127,17 +127,8 @@ impl EngineSwarm {
     ) -> Result<EngineSwarm> {
         let (managers, hosts) = (layout.managers, layout.managers + layout.workers);
         let switch = Switch::new(scene, hosts + layout.spare_hosts)?;
-        let name = |host: u8| format!("e{host}");
         let options = |host: u8| {
-            let mut options = DaemonOptions {
-                quiet: true,
-                ..switch.options(host)
-            };
-            if host >= layout.first_engine {
-                let socket = Dockerd::socket_of(scene, &name(host));
-                let flag = format!("--engine=unix://{}", socket.display());
-                options.arguments.push(flag);
-            }
+            let mut options = gated_options(scene, &switch, host, layout);
             adjust(host, &mut options);
             options
         };
@@ -148,22 +139,51 @@ impl EngineSwarm {
             node.join(&manager.worker_token()?, &manager.remote())?;
             nodes.nodes.push(node);
         }
-        let exec_roots = nodes.nodes[usize::from(layout.first_engine)..]
-            .iter()
-            .map(|node| SharedMount::new(node.exec_root()));
-        let exec_roots = exec_roots.collect::<Result<_>>()?;
-        let with_engine = layout.first_engine..hosts;
-        let swarm = EngineSwarm {
-            engines: Dockerd::all_on_switch(scene, name, &switch, with_engine, layout.engine)?,
-            managers: nodes,
-            switch,
-            first_engine: layout.first_engine,
-            _exec_roots: exec_roots,
-        };
+        let swarm = EngineSwarm::start_engines(scene, switch, nodes, layout)?;
         for host in layout.first_engine..hosts {
             swarm.runs_containers(usize::from(host))?;
         }
         Ok(swarm)
+    }
+
+    /// Like `gated_with`, on a switch that the scenario has set up. The daemons aren't in a cluster
+    /// yet, so that the scenario can choose their addresses.
+    ///
+    /// # Errors
+    /// Fails if a daemon or engine doesn't start.
+    pub fn prepare_gated(
+        scene: &Scene,
+        switch: Switch,
+        layout: GatedLayout<'_>,
+        adjust: impl Fn(&mut DaemonOptions),
+    ) -> Result<EngineSwarm> {
+        let mut nodes = Vec::new();
+        for host in 0..layout.managers + layout.workers {
+            let mut options = gated_options(scene, &switch, host, layout);
+            adjust(&mut options);
+            nodes.push(Waxseal::start(scene, &format!("m{host}"), &options)?);
+        }
+        EngineSwarm::start_engines(scene, switch, Managers { nodes }, layout)
+    }
+
+    fn start_engines(
+        scene: &Scene,
+        switch: Switch,
+        daemons: Managers,
+        layout: GatedLayout<'_>,
+    ) -> Result<EngineSwarm> {
+        let exec_roots = daemons.nodes[usize::from(layout.first_engine)..]
+            .iter()
+            .map(|node| SharedMount::new(node.exec_root()));
+        let exec_roots = exec_roots.collect::<Result<_>>()?;
+        let hosts = layout.first_engine..layout.managers + layout.workers;
+        Ok(EngineSwarm {
+            engines: Dockerd::all_on_switch(scene, gated_name, &switch, hosts, layout.engine)?,
+            managers: daemons,
+            switch,
+            first_engine: layout.first_engine,
+            _exec_roots: exec_roots,
+        })
     }
 
     /// Waits until a host's engine is ready to run its node's containers.
@@ -288,6 +308,29 @@ impl EngineSwarm {
         ensure!(output.code == 0, "{url}: {}", output.err());
         Ok(output.out())
     }
+}
+
+/// Returns the name of the engine behind a host's daemon.
+fn gated_name(host: u8) -> String {
+    format!("e{host}")
+}
+
+fn gated_options(
+    scene: &Scene,
+    switch: &Switch,
+    host: u8,
+    layout: GatedLayout<'_>,
+) -> DaemonOptions {
+    let mut options = DaemonOptions {
+        quiet: true,
+        ..switch.options(host)
+    };
+    if host >= layout.first_engine {
+        let socket = Dockerd::socket_of(scene, &gated_name(host));
+        let flag = format!("--engine=unix://{}", socket.display());
+        options.arguments.push(flag);
+    }
+    options
 }
 
 impl Container {

@@ -11,7 +11,7 @@ use std::{
 use anyhow::{Result, anyhow, ensure};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
-use crate::{Running, Scene, eventually, require};
+use crate::{Running, Scene, eventually, require, run};
 
 /// A network namespace with only a loopback interface. Unix sockets still work across it. After it
 /// is dropped, it disappears when its last process exits.
@@ -71,6 +71,19 @@ impl NetworkNamespace {
         };
         thread::scope(|scope| scope.spawn(inside).join())
             .map_err(|_| anyhow!("a thread in a network namespace panicked"))?
+    }
+
+    /// Runs a shell script in this namespace, and returns its output.
+    ///
+    /// # Errors
+    /// Fails as soon as one of the script's commands does.
+    pub fn shell(&self, script: &str) -> Result<String> {
+        let enter = self.enter();
+        let mut command = Command::new(&enter[0]);
+        command.args(&enter[1..]).args(["sh", "-ec", script]);
+        let output = run(&mut command, Duration::from_secs(10))?;
+        ensure!(output.code == 0, "`{script}`: {}", output.err());
+        Ok(output.out())
     }
 
     /// Returns the command prefix that runs a program in this namespace.

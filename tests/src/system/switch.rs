@@ -1,13 +1,10 @@
 //! Hosts with their own addresses, on a network that can be partitioned.
 
-use std::{net::Ipv4Addr, process::Command, time::Duration};
+use std::net::Ipv4Addr;
 
-use anyhow::{Result, ensure};
+use anyhow::Result;
 
-use crate::{DaemonOptions, NetworkNamespace, Scene, require, run};
-
-/// Timeout for one `ip` or `iptables` command.
-const LIMIT: Duration = Duration::from_secs(10);
+use crate::{DaemonOptions, NetworkNamespace, Scene, require};
 
 /// Hosts on one Ethernet segment, each in its own network namespace. Unix sockets work across them.
 #[derive(Debug)]
@@ -187,10 +184,5 @@ impl Host {
 }
 
 fn inside(namespace: &NetworkNamespace, words: &str) -> Result<()> {
-    let enter = namespace.enter();
-    let mut command = Command::new(&enter[0]);
-    command.args(&enter[1..]).args(words.split(' '));
-    let output = run(&mut command, LIMIT)?;
-    ensure!(output.code == 0, "`{words}`: {}", output.err());
-    Ok(())
+    namespace.shell(words).map(drop)
 }
