@@ -1,5 +1,6 @@
-//! Overlay networks.
+//! Overlay networks, and the networks that hosts are on.
 
+mod addresses;
 mod health;
 mod mesh;
 pub(crate) mod overlay;
