@@ -22,7 +22,7 @@ use crate::{
 
 /// The highest feature level that this binary supports. `docs/concepts/feature-levels.md` lists
 /// what each release added.
-pub const FEATURE_LEVEL: u32 = 17;
+pub const FEATURE_LEVEL: u32 = 18;
 
 /// Minimum level for certificate records and limited join tokens.
 pub const RECORDS_LEVEL: u32 = 3;
@@ -125,6 +125,9 @@ pub const VARIABLES_LEVEL: u32 = 16;
 
 /// Minimum level for everything that Waxseal 0.4.0 adds to the state or changes in `apply`.
 pub const REVOCATION_LEVEL: u32 = 17;
+
+/// Minimum level for everything that Waxseal 0.5.0 adds to the state or changes in `apply`.
+pub const RELEASE_0_5_LEVEL: u32 = 18;
 
 /// The level assumed for Waxseal nodes that don't report one.
 const DEFAULT_LEVEL: u32 = 1;
@@ -383,8 +386,13 @@ mod tests {
     #[test]
     fn a_new_level_needs_a_new_version() {
         // Add a row for each version. Never change the row of a released version.
-        const RELEASES: [(&str, u32); 4] =
-            [("0.1.0", 5), ("0.2.0", 9), ("0.3.0", 16), ("0.4.0", 17)];
+        const RELEASES: [(&str, u32); 5] = [
+            ("0.1.0", 5),
+            ("0.2.0", 9),
+            ("0.3.0", 16),
+            ("0.4.0", 17),
+            ("0.5.0", 18),
+        ];
         for pair in RELEASES[2..].windows(2) {
             assert!(
                 pair[1].1 <= pair[0].1 + 1,
