@@ -438,6 +438,19 @@ pub struct Node {
     /// The number of the link that released the node to Docker's managers, once it has confirmed that.
     #[prost(uint64, tag = "351")]
     pub released_at: u64,
+    /// Absent for a stock Docker Engine, for a daemon before 0.5.0, and below feature level 18.
+    #[prost(message, optional, tag = "360")]
+    pub advertised: ::core::option::Option<AdvertisedAddresses>,
+}
+/// The IP addresses at which a node says that it can be reached. The node chooses them, so they are
+/// only for display and for reaching its Docker Engine. They must never identify a caller.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AdvertisedAddresses {
+    #[prost(string, tag = "1")]
+    pub node: ::prost::alloc::string::String,
+    /// The address that the node's Docker Engine advertises. Empty if it is the same as the node's.
+    #[prost(string, tag = "2")]
+    pub engine: ::prost::alloc::string::String,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RestoredNode {
@@ -3155,6 +3168,8 @@ pub struct NodeReport {
     pub serves_metrics: bool,
     #[prost(message, repeated, tag = "8")]
     pub containers: ::prost::alloc::vec::Vec<ContainerProblem>,
+    #[prost(message, optional, tag = "9")]
+    pub advertised: ::core::option::Option<AdvertisedAddresses>,
 }
 /// A container that doesn't match the status that its engine has reported for the task.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -5146,6 +5161,9 @@ pub struct NodeObservation {
     /// Sets `Node.released_at` unless it is 0. Requires feature level 17.
     #[prost(uint64, tag = "350")]
     pub released_at: u64,
+    /// Unchanged if absent, and removed if empty. Requires feature level 18.
+    #[prost(message, optional, tag = "360")]
+    pub advertised: ::core::option::Option<AdvertisedAddresses>,
 }
 /// Revokes certificates, effective immediately.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

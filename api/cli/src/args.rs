@@ -121,14 +121,17 @@ impl Command {
     /// Returns true if the command acts on one host, so that the current Docker context must not
     /// redirect it. This includes backups, which a timer creates with root's Docker settings.
     pub(crate) fn is_for_this_host(&self) -> bool {
-        use node::Command::{CopyFile, ExportValues, Rejoin};
+        use node::Command::{Address, CopyFile, ExportValues, Rejoin};
         use swarm::Command::{Init, Join, Leave, Unlock};
         match self {
             Command::Status(_) | Command::Unlock(_) | Command::Backup(_) | Command::Takeover(_) => {
                 true
             }
             Command::Swarm(command) => matches!(command, Init(_) | Join(_) | Leave(_) | Unlock(_)),
-            Command::Node(command) => matches!(command, Rejoin(_) | ExportValues(_) | CopyFile(_)),
+            Command::Node(command) => matches!(
+                command,
+                Address(_) | Rejoin(_) | ExportValues(_) | CopyFile(_)
+            ),
             Command::Manager(command) => matches!(command, manager::Command::Peer(_)),
             Command::Engine(command) => !matches!(command, engine::Command::Adopt(_)),
             _ => false,

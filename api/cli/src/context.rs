@@ -266,6 +266,7 @@ mod tests {
             ("takeover run", true),
             ("manager peer 10.0.0.1", true),
             ("node rejoin --token-file token 10.0.0.1:2377", true),
+            ("node address", true),
             ("node export-values values", true),
             ("node import-values values", false),
             ("swarm inspect", false),

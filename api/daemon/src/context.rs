@@ -11,9 +11,9 @@ use waxseal_cluster::ChangeRecord;
 use waxseal_engine::Gate;
 
 use crate::{
-    address::{check_data_path, local_addresses},
+    address::{AddressError, Addresses, Host, OlderEngine},
     config::DaemonConfig,
-    files::data_root::DataRoot,
+    files::{data_root::DataRoot, node_file::NodeFile},
     storage::NodeStorage,
     unlock::{UnlockMethodStates, history::UnlockHistory},
 };
@@ -80,25 +80,28 @@ impl DaemonContext {
         })
     }
 
-    /// Stores the data path address from an init or join request, which the engine receives when it
-    /// joins. An empty address means the advertised address.
-    ///
-    /// # Errors
-    /// Returns [`ClusterError::NotImplemented`] if there is no engine. Also fails if the value is
-    /// not an address or interface.
-    pub(crate) fn take_data_path(&self, asked: &str) -> Result<(), ClusterError> {
-        if !asked.is_empty() {
-            if self.gate.is_none() {
-                return Err(ClusterError::NotImplemented(
-                    "--data-path-addr (DataPathAddr) applies to container traffic, but this node \
-                     has no Docker Engine: run `waxseal engine attach`, or omit the address"
-                        .to_owned(),
-                ));
-            }
-            check_data_path(asked, &local_addresses()?)?;
-        }
-        if let Some(gate) = &self.gate {
-            gate.set_data_path(asked);
+    /// Reads this host's addresses. `managers` has the addresses of the other managers.
+    pub(crate) fn host(&self, managers: &[String]) -> Result<Host, AddressError> {
+        Host::read(self.config.default_advertise_addr.as_deref(), managers)
+    }
+
+    /// Returns the addresses in `file`, as they apply to `host`.
+    pub(crate) fn addresses(&self, file: &NodeFile, host: &Host) -> Addresses {
+        let engine = self.gate.as_ref().map(|gate| OlderEngine {
+            joined: gate.joined_addresses(),
+            data_path: gate.stored_data_path(),
+        });
+        Addresses::load(file, &engine.unwrap_or_default(), host)
+    }
+
+    /// Rejects a data path address if this node has no engine to use it.
+    pub(crate) fn check_data_path(&self, asked: &str) -> Result<(), ClusterError> {
+        if !asked.is_empty() && self.gate.is_none() {
+            return Err(ClusterError::NotImplemented(
+                "--data-path-addr (DataPathAddr) applies to container traffic, but this node has \
+                 no Docker Engine: run `waxseal engine attach`, or omit the address"
+                    .to_owned(),
+            ));
         }
         Ok(())
     }

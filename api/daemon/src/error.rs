@@ -26,14 +26,13 @@ pub(crate) enum MemberError {
     NodeFile(#[from] NodeFileError),
     #[error(transparent)]
     UnlockKey(#[from] FetchKeyError),
-    /// A new manager has no address to listen on or to advertise.
     #[error(transparent)]
-    NoAddress(#[from] AddressError),
+    Address(#[from] AddressError),
+    #[error("the interface that it should use has no address; see `waxseal node address`")]
+    NoAddress,
     /// The log from an earlier membership can't be removed.
     #[error("cannot remove {}", path.display())]
     FormerLog { path: PathBuf, source: io::Error },
-    #[error("{text} in node.pb is not a valid address; restore that file from a backup")]
-    Address { text: String },
     #[error(
         "{} does not contain a Raft log, but this node is a swarm manager. Make sure that the \
          disk is mounted, or restore the directory, then restart the daemon",
@@ -61,6 +60,16 @@ impl MemberError {
             // The manager joined the group, but recording that failed.
             MemberError::NodeFile(_) => true,
             _ => false,
+        }
+    }
+
+    /// Returns true if the manager can't start until its host has the listen address.
+    pub(crate) fn awaits_address(&self) -> bool {
+        match self {
+            MemberError::Manager(StartError::Listen { source, .. }) => {
+                source.kind() == io::ErrorKind::AddrNotAvailable
+            }
+            error => matches!(error, MemberError::NoAddress),
         }
     }
 

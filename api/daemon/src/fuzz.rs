@@ -2,20 +2,20 @@
 
 use std::{io, net::SocketAddr, path::Path};
 
-use prost::Message;
 use waxseal_api::Unlocked;
 use waxseal_ca::{BundleDigest, Checkpoint, IssuerRules, TrustFloor};
 
 use crate::{
-    address::{self, interfaces},
+    address::{Addresses, Host, OlderEngine, interfaces},
     files::{issuer_rules, node_file::NodeFile},
     unlock::history,
 };
 
-/// Reads `node.pb`, and encodes it again with the checksum that it had.
+/// Reads `node.pb`, and encodes it again.
 pub fn node_file(bytes: &[u8]) -> Option<Vec<u8>> {
     let file = NodeFile::parse(bytes, Path::new("node.pb")).ok()?;
-    Some(file.encode_to_vec())
+    Addresses::load(&file, &OlderEngine::default(), &Host::empty());
+    Some(file.to_bytes())
 }
 
 /// Returns the rules in an issuer file, and their encoding.
@@ -55,6 +55,6 @@ pub fn interface_names(response: &[u8]) -> io::Result<Vec<String>> {
 
 /// Returns the address to advertise on a host without interfaces.
 pub fn advertise_address(listen: &str, advertise: &str) -> Option<SocketAddr> {
-    let listen = address::resolve_listen(listen, &[]).ok()?;
-    address::resolve_advertise(advertise, None, listen, &[]).ok()
+    let addresses = Addresses::new(listen, advertise, "", &Host::empty());
+    addresses.ok()?.advertise()
 }

@@ -9,6 +9,7 @@ use time::OffsetDateTime;
 use tokio_util::sync::CancellationToken;
 use waxseal_api_types::{
     Concealed,
+    addresses::{AddressRequest, NodeAddresses},
     backup::RootOutcome,
     nodes::{RejoinProgress, TaskFiles},
 };
@@ -70,6 +71,14 @@ pub trait NodeControl: Send + Sync {
     async fn rejoin(&self, addr: String, token: JoinToken) -> Result<(), ClusterError>;
     /// Returns the progress of [`NodeControl::rejoin`].
     fn rejoin_progress(&self) -> RejoinProgress;
+    /// Returns the addresses that this node listens on and advertises.
+    fn addresses(&self) -> Result<NodeAddresses, ClusterError> {
+        Err(ClusterError::NotInSwarm)
+    }
+    /// Changes this node's addresses, and waits until they are in use.
+    async fn change_addresses(&self, _: AddressRequest) -> Result<NodeAddresses, ClusterError> {
+        Err(ClusterError::NotInSwarm)
+    }
     /// Lists the secret and config files of the tasks that are running on this node.
     async fn task_files(&self) -> Result<TaskFiles, ClusterError> {
         Ok(TaskFiles::default())

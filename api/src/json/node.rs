@@ -37,6 +37,7 @@ pub(crate) fn node_json(node: &objects::Node, message: Option<&str>) -> docker::
             reachability: status.reachability().to_json(),
             addr: status.addr.clone(),
         }),
+        advertise_addr: node.advertised.as_ref().map(|it| it.node.clone()),
         clock: node.clock.as_ref().map(|clock| docker::Clock {
             ahead_millis: clock.ahead_millis,
             measured_at: clock.measured_at.map(|at| timestamp_text(Some(&at))),

@@ -47,7 +47,8 @@ const ACTIONS: &str = "\
     config.reject config.remove config.retry config.rollback config.update engine.adopt \
     engine.call identity.issue identity.renew identity.update join_token.create join_token.revoke \
     keys.dismiss keys.retire logs.read manager.contact manager.enroll manager.unlock \
-    network.attach network.create network.remove network.rotate_keys node.approve node.join \
+    network.attach network.create network.remove network.rotate_keys node.address node.approve \
+    node.join \
     node.leave node.quarantine node.rejoin node.remove node.renew node.unlock node.unlock_share \
     node.update recovery.dismiss recovery.start request.deny request.overflow secret.allow \
     secret.confirm secret.create secret.grant secret.keys secret.overflow secret.prune \

@@ -1,5 +1,6 @@
 //! Waxseal's own routes, under `/waxseal/v1/`.
 
+pub(crate) mod addresses;
 pub(crate) mod audit;
 pub(crate) mod backup;
 pub(crate) mod certificates;

@@ -19,6 +19,7 @@
 mod string_enum;
 
 mod access;
+pub mod addresses;
 pub mod backup;
 pub mod ca;
 pub mod certificates;

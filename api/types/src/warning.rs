@@ -83,6 +83,10 @@ pub enum WarningCode {
     SplitCluster,
     /// A Docker Engine can't be reached on the ports that overlay networks need.
     OverlayPortsClosed,
+    /// A node's host doesn't have an address that the node uses.
+    AddressMissing,
+    /// An earlier version moved a node away from the address that the operator asked for.
+    AddressNotRequested,
     /// The ingress network has no addresses left for some nodes.
     IngressNetworkFull,
     /// This manager lacks audit records, and no other manager could supply them.
@@ -325,6 +329,8 @@ mod tests {
         (WarningCode::RaftLogProblem, "raft_log_problem"),
         (WarningCode::SplitCluster, "split_cluster"),
         (WarningCode::OverlayPortsClosed, "overlay_ports_closed"),
+        (WarningCode::AddressMissing, "address_missing"),
+        (WarningCode::AddressNotRequested, "address_not_requested"),
         (WarningCode::IngressNetworkFull, "ingress_network_full"),
         (WarningCode::AuditLogIncomplete, "audit_log_incomplete"),
         (WarningCode::DemotionWaiting, "demotion_waiting"),

@@ -123,16 +123,6 @@ impl Agent {
         self.rejoins.clone()
     }
 
-    /// Replaces the list of managers, such as after all known managers are lost. The next session
-    /// replaces it again with the list from that session's manager.
-    pub fn use_managers(&self, managers: Vec<ManagerAddress>) {
-        if !managers.is_empty() {
-            self.context
-                .status
-                .send_modify(|status| status.managers = managers);
-        }
-    }
-
     /// Returns a handle for adding managers.
     pub fn known_managers(&self) -> KnownManagers {
         KnownManagers(Arc::clone(&self.context))

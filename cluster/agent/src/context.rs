@@ -187,12 +187,7 @@ impl AgentContext {
     /// Adds managers to the list. Their source may be outdated, so only a session removes any.
     pub(crate) async fn add_managers(&self, mut added: Vec<ManagerAddress>) {
         let known = self.status.borrow().managers.clone();
-        // This node's own manager may be listed with a local address.
-        let knows_self = known.iter().any(|manager| manager.node_id == self.node_id);
-        added.retain(|new| {
-            !(knows_self && new.node_id == self.node_id)
-                && known.iter().all(|manager| manager.address != new.address)
-        });
+        added.retain(|new| known.iter().all(|manager| manager.address != new.address));
         if !added.is_empty() {
             self.set_managers(added.into_iter().chain(known).take(MANAGER_LIMIT).collect())
                 .await;
@@ -222,16 +217,37 @@ impl AgentContext {
         self.clock.now()
     }
 
-    /// Chooses a manager, preferring untried ones. Also returns whether another untried manager
-    /// remains.
+    /// Returns this node's own manager, and the other managers that this node can call. The own
+    /// manager's advertised address is left out, because behind NAT it may be unreachable from here.
+    fn candidates(&self) -> (Option<ManagerAddress>, Vec<ManagerAddress>) {
+        let own = self.local_ca.as_ref().and_then(|local| local.own_manager());
+        let mut others = self.status.borrow().managers.clone();
+        if let Some(own) = &own {
+            others.retain(|other| other.node_id != own.node_id && other.address != own.address);
+        }
+        (own, others)
+    }
+
+    /// Returns the addresses that [`AgentContext::choose_manager`] chooses from.
+    pub(crate) fn manager_addresses(&self) -> Vec<String> {
+        let (own, others) = self.candidates();
+        let all = own.into_iter().chain(others);
+        all.map(|manager| manager.address).collect()
+    }
+
+    /// Chooses an untried manager if there is one, starting with this node's own. Also returns
+    /// whether another untried manager remains.
     pub(crate) fn choose_manager(&self, tried: &[String]) -> Option<(ManagerAddress, bool)> {
-        let status = self.status.borrow();
-        let managers = &status.managers;
-        let chosen = self.recent_failures().choose(managers, tried, random())?;
-        let is_other = |manager: &ManagerAddress| {
-            manager.address != chosen.address && !tried.contains(&manager.address)
+        let (own, others) = self.candidates();
+        let is_untried = |manager: &ManagerAddress| !tried.contains(&manager.address);
+        let chosen = match own {
+            Some(own) if is_untried(&own) || others.is_empty() => own,
+            _ => (self.recent_failures().choose(&others, tried, random())?).clone(),
         };
-        Some((chosen.clone(), managers.iter().any(is_other)))
+        let is_other =
+            |other: &ManagerAddress| other.address != chosen.address && is_untried(other);
+        let is_another = others.iter().any(is_other);
+        Some((chosen, is_another))
     }
 
     pub(crate) fn recent_failures(&self) -> MutexGuard<'_, RecentFailures> {

@@ -3,12 +3,20 @@
 use std::{io, net::IpAddr, sync::Arc};
 
 use futures::future::BoxFuture;
+use tokio::sync::watch;
 use waxseal_ca::{Checkpoint, IssuerRules, NodeCredentials, TrustBundle, TrustFloor};
 
 use crate::session::managers::ManagerAddress;
 
-/// This node's own CA, if it is a manager.
+/// This node's own manager and its CA.
 pub trait LocalCa: Send + Sync {
+    /// Returns the local address of this node's own manager, if that manager is running.
+    fn own_manager(&self) -> Option<ManagerAddress>;
+
+    /// Subscribes to the moments when this node's manager starts a new cluster, without the other
+    /// managers.
+    fn new_clusters(&self) -> watch::Receiver<()>;
+
     /// Returns the managers that this node's own manager knows, including itself.
     fn managers(&self) -> Vec<ManagerAddress>;
 
@@ -66,11 +74,13 @@ pub trait IdentityStore: Send + Sync {
     /// Stores what this node knows about the trust that the cluster has withdrawn.
     fn save_floor<'a>(&'a self, floor: &'a TrustFloor) -> BoxFuture<'a, io::Result<()>>;
 
-    /// Makes this node advertise the same address as the Docker Engine that it is adopting.
-    ///
-    /// # Errors
-    /// Fails if the address can't be stored.
-    fn save_engine_address(&self, address: IpAddr) -> io::Result<()>;
+    /// Keeps the advertised and data path addresses of the Docker Engine that this node is
+    /// adopting.
+    fn save_engine_addresses(
+        &self,
+        advertise: IpAddr,
+        data_path: Option<IpAddr>,
+    ) -> BoxFuture<'_, io::Result<()>>;
 
     /// Stores the list of managers.
     fn save_managers<'a>(&'a self, managers: &'a [ManagerAddress])

@@ -17,7 +17,7 @@ use tokio::time::Instant;
 use waxseal_ca::TrustBundle;
 use waxseal_cluster::objects::NodeDescription;
 
-use crate::{Gate, context::GateContext, presence::ARRIVAL_TIMEOUT};
+use crate::{EngineAddresses, Gate, context::GateContext, presence::ARRIVAL_TIMEOUT};
 
 /// The file in an engine's `swarm` directory that has its addresses.
 const STATE_FILE: &str = "docker-state.json";
@@ -84,25 +84,24 @@ impl Gate {
         self.expect(former_id, node_id, roots).map(Some)
     }
 
-    /// Remembers the data path address of the engine whose node ID is `former_id`, in case it must
-    /// join again. Returns the address that it advertises.
+    /// Returns the advertised and data path addresses of the engine whose node ID is `former_id`.
     ///
     /// # Errors
     /// Fails if this host's engine doesn't respond or is a different node.
-    pub async fn inherit_addresses(
+    pub async fn addresses_of(
         &self,
         former_id: &str,
-    ) -> Result<IpAddr, Box<dyn std::error::Error + Send + Sync>> {
+    ) -> Result<(IpAddr, Option<IpAddr>), Box<dyn std::error::Error + Send + Sync>> {
         let info = self.context.docker.info().await?;
         if info.swarm.node_id != former_id {
             return Err(format!("this host's Docker Engine is not node {former_id}").into());
         }
         // The engine's API doesn't report this address.
         let state = read_state(&Path::new(&info.docker_root_dir).join("swarm")).unwrap_or_default();
-        if let Some(address) = state["DataPathAddr"].as_str().filter(|it| !it.is_empty()) {
-            self.set_data_path(address);
-        }
-        Ok(info.swarm.node_addr.parse()?)
+        let data_path = state["DataPathAddr"]
+            .as_str()
+            .and_then(|it| it.parse().ok());
+        Ok((info.swarm.node_addr.parse()?, data_path))
     }
 
     /// Sets the description of an expected engine, until the engine sends its own. A node that
@@ -180,24 +179,25 @@ impl GateContext {
     }
 }
 
-/// Updates the addresses that the engine reads at its next start, after a host address change or a
-/// takeover. Before a takeover, the engine listened on all addresses, including the gate's, and
-/// used a different manager. The ports stay the same, because the engine uses them if it becomes a
-/// manager again.
+/// Updates the addresses that the engine reads at its next start, after a takeover. Until then, the
+/// engine listened on all addresses, including the gate's, and used a different manager. The ports
+/// stay the same, because the engine uses them if it becomes a manager again.
 ///
 /// # Errors
 /// Fails if the engine's state file can't be read or written.
 pub(crate) fn correct_addresses(
     root: &Path,
-    listen: IpAddr,
-    advertise: IpAddr,
+    addresses: &EngineAddresses,
     gate: &str,
 ) -> io::Result<()> {
     let swarm = root.join("swarm");
     let state = read_state(&swarm)?;
     let port = |key: &str| state[key].as_str()?.rsplit_once(':')?.1.parse().ok();
-    let listen = SocketAddr::new(listen, port("ListenAddr").unwrap_or(2377));
-    let advertise = SocketAddr::new(advertise, port("AdvertiseAddr").unwrap_or(listen.port()));
+    let listen = SocketAddr::new(addresses.listen, port("ListenAddr").unwrap_or(2377));
+    let advertise = SocketAddr::new(
+        addresses.advertise,
+        port("AdvertiseAddr").unwrap_or(listen.port()),
+    );
     write_engine_addresses(&swarm, &listen.to_string(), &advertise.to_string(), gate)
 }
 
@@ -247,8 +247,12 @@ mod tests {
     fn an_engines_addresses_are_corrected_and_the_rest_stays() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("swarm/docker-state.json");
-        let (private, public) = ([192, 0, 2, 1].into(), [198, 51, 100, 1].into());
-        let correct = || correct_addresses(dir.path(), private, public, "127.0.0.2:237");
+        let addresses = EngineAddresses {
+            listen: [192, 0, 2, 1].into(),
+            advertise: [198, 51, 100, 1].into(),
+            data_path: None,
+        };
+        let correct = || correct_addresses(dir.path(), &addresses, "127.0.0.2:237");
         assert!(correct().is_err());
         fs::create_dir(dir.path().join("swarm")).unwrap();
         fs::write(

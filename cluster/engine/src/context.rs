@@ -3,10 +3,7 @@
 use std::{
     net::{IpAddr, Ipv4Addr},
     path::PathBuf,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
+    sync::{Arc, atomic::AtomicBool},
     time::Duration,
 };
 
@@ -17,7 +14,7 @@ use tokio::{
 };
 use tonic::{Request, Status};
 use waxseal_ca::{JoinToken, Role};
-use waxseal_cluster::objects::{ContainerProblem, Node, NodeDescription};
+use waxseal_cluster::objects::{AdvertisedAddresses, ContainerProblem, Node, NodeDescription};
 use waxseal_wire::{
     ManagerChannel, Peer,
     assignments::AssignedSet,
@@ -25,6 +22,7 @@ use waxseal_wire::{
 };
 
 use crate::{
+    addresses::EngineAddresses,
     certificates::Certificates,
     dispatcher::{
         identities::IdentityDirectories,
@@ -77,6 +75,8 @@ pub(crate) struct GateContext {
     pub(crate) engine_is_new: AtomicBool,
     /// When the engine process opened its first session, unless that predates this daemon process.
     pub(crate) engine_started_at: Mutex<Option<Instant>>,
+    /// The addresses for which the operator has agreed to stop the engine's tasks.
+    pub(crate) forced_move: Mutex<Option<EngineAddresses>>,
     /// The join in progress.
     pub(crate) joining: Mutex<Option<OpenJoin>>,
     /// Set while the engine is being handed to a stock swarm.
@@ -117,15 +117,14 @@ pub(crate) enum Wanted {
 pub struct Membership {
     /// This host's node ID.
     pub node_id: String,
-    /// The address at which other hosts reach the engine.
-    pub address: IpAddr,
+    /// `None` while the daemon can't tell which addresses the engine should use.
+    pub addresses: Option<EngineAddresses>,
 }
 
 impl Wanted {
-    /// Returns the address that the engine listens on for gossip.
-    pub(crate) fn address(&self) -> Option<IpAddr> {
+    pub(crate) fn addresses(&self) -> Option<EngineAddresses> {
         match self {
-            Wanted::Member(membership) => Some(membership.address),
+            Wanted::Member(membership) => membership.addresses,
             Wanted::Unknown | Wanted::Nothing => None,
         }
     }
@@ -160,6 +159,10 @@ pub struct EngineStatus {
     pub root_user: Option<(u32, u32)>,
     /// The engine's data root. `None` until the first check.
     pub data_root: Option<PathBuf>,
+    /// The address that the engine advertised at the last check, if it was behind the gate.
+    pub advertised: Option<IpAddr>,
+    /// The engines that don't advertise their nodes' addresses, and that this host can't reach.
+    pub unreachable: Vec<AdvertisedAddresses>,
 }
 
 impl GateContext {
@@ -199,6 +202,7 @@ impl GateContext {
             keys_given: Mutex::new(Some(0)),
             engine_is_new: AtomicBool::new(false),
             engine_started_at: Mutex::new(None),
+            forced_move: Mutex::default(),
             joining: Mutex::default(),
             release: Mutex::default(),
             adoption: Mutex::new(()),
@@ -250,22 +254,12 @@ impl GateContext {
         }
     }
 
-    /// Returns the address or interface for container traffic. Empty if the operator didn't set
-    /// one.
-    pub(crate) fn data_path(&self) -> String {
-        self.record.lock().data_path.clone()
-    }
-
-    pub(crate) fn engine_address(&self) -> String {
-        self.record.lock().engine_address.clone()
+    pub(crate) fn read_record<T>(&self, read: impl FnOnce(&GateRecord) -> T) -> T {
+        read(&self.record.lock())
     }
 
     pub(crate) fn restarts_checked(&self) -> i64 {
         self.record.lock().restarts_checked
-    }
-
-    pub(crate) fn public_address(&self) -> String {
-        self.record.lock().public_address.clone()
     }
 
     /// Returns the roots that verify the engine's previous certificate during a takeover.
@@ -304,16 +298,6 @@ impl GateContext {
 
     pub(crate) fn heard_now(&self) {
         *self.heard.lock() = Instant::now();
-    }
-
-    /// Returns true if the engine has just started and the host's address has changed since it
-    /// joined. The old address breaks overlay networks, and a new engine has no tasks to lose by
-    /// rejoining.
-    pub(crate) fn must_join_again(&self) -> bool {
-        let address = self.wanted.borrow().address();
-        let joined = self.record.lock().engine_address.parse::<IpAddr>();
-        let has_moved = joined.is_ok_and(|joined| address.is_some_and(|address| address != joined));
-        has_moved && self.engine_is_new.load(Ordering::Relaxed)
     }
 
     /// Returns true if the cluster has no unfinished tasks for the engine, including network
@@ -355,6 +339,12 @@ impl GateContext {
     pub(crate) fn set_data_root(&self, path: &str) {
         self.status
             .send_if_modified(|status| status.data_root.replace(path.into()) != status.data_root);
+    }
+
+    pub(crate) fn set_advertised(&self, address: Option<IpAddr>) {
+        self.status.send_if_modified(|status| {
+            std::mem::replace(&mut status.advertised, address) != address
+        });
     }
 
     pub(crate) fn set_is_in_docker_swarm(&self, value: bool) {

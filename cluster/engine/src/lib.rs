@@ -7,6 +7,7 @@
 // `println!` and `eprintln!` panic if the output is full or closed.
 #![deny(clippy::print_stdout, clippy::print_stderr)]
 
+mod addresses;
 mod adopt;
 mod certificates;
 mod containers;
@@ -25,7 +26,7 @@ mod restart;
 mod services;
 
 use std::{
-    net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener},
+    net::{Ipv4Addr, SocketAddr, TcpListener},
     path::{Path, PathBuf},
     sync::{Arc, atomic::Ordering},
     time::Duration,
@@ -52,6 +53,7 @@ use waxseal_wire::{
 };
 
 pub use crate::{
+    addresses::EngineAddresses,
     adopt::{GateOffer, write_engine_addresses},
     context::{EngineStatus, Membership},
     dispatcher::{
@@ -157,6 +159,7 @@ impl Gate {
         let tasks = [
             tokio::spawn(serve(Arc::clone(&context), acceptor, address)),
             tokio::spawn(gossip::introduce_engine(Arc::clone(&context))),
+            tokio::spawn(gossip::check_peers(Arc::clone(&context))),
             tokio::spawn(presence::watch(Arc::clone(&context), Arc::clone(&clock))),
             tokio::spawn(launches::watch(Arc::clone(&context), Arc::clone(&clock))),
             tokio::spawn(containers::watch(Arc::clone(&context))),
@@ -198,24 +201,6 @@ impl Gate {
             *now = wanted;
             is_new
         });
-    }
-
-    /// Updates this host's address if the engine is running this node's containers.
-    pub fn change_address(&self, address: IpAddr) {
-        self.context.wanted.send_if_modified(|now| match now {
-            Wanted::Member(membership) if membership.address != address => {
-                membership.address = address;
-                true
-            }
-            _ => false,
-        });
-    }
-
-    /// Sets the address or interface for container traffic between hosts, starting with the
-    /// engine's next join. An empty value means the address that the engine joins with.
-    pub fn set_data_path(&self, address: &str) {
-        self.context
-            .change_record(|record| address.clone_into(&mut record.data_path));
     }
 
     /// Waits until the engine is ready to run this node's containers. Returns false if it can't, in

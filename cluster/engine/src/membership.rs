@@ -1,7 +1,7 @@
 //! Makes the engine join the gate, and leave it when the node leaves the cluster.
 
 use std::{
-    net::{IpAddr, UdpSocket},
+    net::{IpAddr, SocketAddr},
     path::Path,
     sync::Arc,
     time::Duration,
@@ -14,9 +14,9 @@ use waxseal_cluster::{
 };
 
 use crate::{
-    adopt::correct_addresses,
+    addresses::EngineAddresses,
     context::{ClusterUpdates, GateContext, Membership, OpenJoin, Wanted},
-    docker::{DockerError, DockerSocket, Info, Join, SwarmInfo},
+    docker::{DockerError, DockerSocket, Join, SwarmInfo},
 };
 
 /// Interval between checks while the engine is in the desired state.
@@ -36,9 +36,9 @@ enum Step {
     Wait,
     Join(Membership),
     Leave,
-    /// The engine has joined, but the host's address has changed since then.
+    /// The engine has joined, but its addresses have changed since then.
     Moved {
-        to: IpAddr,
+        to: EngineAddresses,
     },
     /// The engine belongs to a swarm that the gate must not make it leave.
     Foreign {
@@ -84,7 +84,7 @@ async fn step(context: &GateContext, docker: &DockerSocket) -> Result<StepOutcom
     if wanted == Wanted::Unknown {
         return Ok(StepOutcome::Reached { limit: None });
     }
-    let mut info = match docker.info().await {
+    let info = match docker.info().await {
         Ok(info) => info,
         // The engine may not be up yet because it starts after the gate.
         Err(_) if context.is_starting() => return Ok(StepOutcome::OnItsWay),
@@ -98,11 +98,13 @@ async fn step(context: &GateContext, docker: &DockerSocket) -> Result<StepOutcom
         // The engine's state may predate the change, such as its release to a stock swarm.
         Step::Wait
     } else if context.former_roots().is_empty() {
-        if advertises_public_address(context, &info.swarm) {
-            // That address doesn't show whether the host's own address has changed.
-            info.swarm.node_addr.clear();
+        let next = next_step(&info.swarm, &wanted, &context.manager_address(), &known_id);
+        let advertised = info.swarm.node_addr.parse().ok();
+        context.set_advertised(advertised.filter(|_| next == Step::Stay && !known_id.is_empty()));
+        match wanted.addresses() {
+            Some(to) if next == Step::Stay && context.has_moved(&to) => Step::Moved { to },
+            _ => next,
         }
-        next_step(&info.swarm, &wanted, &context.manager_address(), &known_id)
     } else {
         // During a takeover, the managers redirect the engine to this gate.
         Step::Wait
@@ -117,40 +119,52 @@ async fn step(context: &GateContext, docker: &DockerSocket) -> Result<StepOutcom
     };
     let is_in_swarm = !["inactive", ""].contains(&info.swarm.local_node_state.as_str());
     context.set_is_in_docker_swarm(is_in_swarm && wanted == Wanted::Nothing && next == Step::Stay);
-    let address = wanted.address();
-    let limitation = address.and_then(|ip| version_limitation(&info.server_version, ip));
+    let addresses = wanted.addresses();
+    let overlay = addresses.map(|it| it.data_path.unwrap_or(it.advertise));
+    let limitation = overlay.and_then(|ip| version_limitation(&info.server_version, ip));
     let has_moved = matches!(next, Step::Moved { .. });
     context.set_limitation(PLUGIN_ISOLATED, has_moved || limitation.is_some());
     // An engine creates overlay networks only in the `active` state.
     let has_failed = info.swarm.is_degraded || info.swarm.local_node_state == "error";
     context.set_limitation(PLUGIN_NO_OVERLAY, has_failed);
+    let data_root = Path::new(&info.docker_root_dir);
+    let was_taken_over = context.read_record(|record| record.engine_address.is_empty());
     match next {
         Step::Stay => {
-            let Some(address) = address else {
+            let Some(addresses) = addresses else {
                 return Ok(StepOutcome::Reached { limit: None });
             };
             // An engine that was taken over reports its previous ID until it restarts. A stock
             // manager keeps its ID, but the gate doesn't know its address yet.
-            if info.swarm.node_id != known_id || context.engine_address() != address.to_string() {
-                update_engine_address(context, &info, address);
+            if info.swarm.node_id != known_id || was_taken_over {
+                context.prepare_restart(data_root, &addresses);
+            } else {
+                context.change_record(|record| record.set_addresses(&addresses));
             }
+            context.forced_move.lock().take();
             let degraded = info.swarm.degradation().map(str::to_owned);
             return Ok(StepOutcome::Reached {
                 limit: degraded.or(limitation),
             });
         }
         Step::Wait => {}
-        // The engine has no running tasks, so it can leave and rejoin with the new address.
-        Step::Moved { .. } if context.must_join_again() || context.has_no_tasks() => {
+        // The engine has no tasks to lose, or the operator has agreed to lose them.
+        Step::Moved { to }
+            if context.must_join_again()
+                || context.has_no_tasks()
+                || *context.forced_move.lock() == Some(to) =>
+        {
             leave(context, docker).await?;
         }
         Step::Moved { to } => {
-            update_engine_address(context, &info, to);
+            if was_taken_over {
+                context.prepare_restart(data_root, &to);
+            }
             return Err(format!(
                 "this host's Docker Engine will use the previous address {} for overlay networks \
                  until it restarts. To make it join again immediately, run `docker -H {} \
                  swarm leave --force`, which stops its service tasks",
-                info.swarm.node_addr,
+                context.previous_address(&to),
                 shell_word(format!("unix://{}", docker.path().display()))
             ));
         }
@@ -197,9 +211,6 @@ fn next_step(swarm: &SwarmInfo, wanted: &Wanted, gate: &str, known_id: &str) -> 
         ("active", _) if swarm.node_id.is_empty() => Step::Leave,
         // The host's node ID has changed, or the gate has lost its record.
         (_, Wanted::Member(membership)) if known_id != membership.node_id => Step::Leave,
-        ("active", Wanted::Member(membership)) if has_moved(swarm, membership) => Step::Moved {
-            to: membership.address,
-        },
         ("active", _) => Step::Stay,
         _ => Step::Wait,
     }
@@ -218,46 +229,6 @@ fn version_limitation(version: &str, address: IpAddr) -> Option<String> {
     })
 }
 
-/// Makes the engine use this address after its next restart, following a takeover or address
-/// change.
-fn update_engine_address(context: &GateContext, info: &Info, address: IpAddr) {
-    let public = context.public_address().parse().ok();
-    if public.is_some() && !is_local(address) {
-        // The node hasn't found its private address yet.
-        return;
-    }
-    let (root, advertise) = (Path::new(&info.docker_root_dir), public.unwrap_or(address));
-    match correct_addresses(root, address, advertise, &context.manager_address()) {
-        Ok(()) => context.change_record(|record| record.engine_address = address.to_string()),
-        Err(error) => {
-            tracing::warn!(%error, "failed to update the Docker Engine's addresses; overlay networks may fail after \
-                 it restarts");
-        }
-    }
-}
-
-/// Returns true if the engine was taken over with an address that the host doesn't have.
-fn advertises_public_address(context: &GateContext, swarm: &SwarmInfo) -> bool {
-    let Ok(address) = swarm.node_addr.parse() else {
-        return false;
-    };
-    let was_taken_over = !context.node_id().is_empty() && context.engine_address().is_empty();
-    if was_taken_over && context.public_address().is_empty() && !is_local(address) {
-        context.change_record(|record| record.public_address.clone_from(&swarm.node_addr));
-    }
-    context.public_address() == swarm.node_addr
-}
-
-fn is_local(address: IpAddr) -> bool {
-    UdpSocket::bind((address, 0)).is_ok()
-}
-
-/// Returns true if the engine joined with an address other than the host's current address.
-fn has_moved(swarm: &SwarmInfo, membership: &Membership) -> bool {
-    let joined = swarm.node_addr.parse::<IpAddr>();
-    joined.is_ok_and(|joined| joined != membership.address)
-}
-
 async fn leave(context: &GateContext, docker: &DockerSocket) -> Result<(), String> {
     tracing::info!("this host's Docker Engine is leaving the swarm, which stops its service tasks");
     let left = docker.leave().await;
@@ -271,14 +242,20 @@ async fn join(
     docker: &DockerSocket,
     membership: Membership,
 ) -> Result<(), String> {
+    let Some(addresses) = membership.addresses else {
+        return Err(
+            "this host's Docker Engine can't join until this node has an address for it; \
+                    see `waxseal node address`"
+                .to_owned(),
+        );
+    };
     let token = context.certificates.new_token();
     let token = token.map_err(|_| "the system's random number generator failed".to_owned())?;
     let text = zeroize::Zeroizing::new(token.expose_text().to_owned());
     // The engine opens its session before the join call returns.
     context.change_record(|record| {
         record.node_id.clone_from(&membership.node_id);
-        record.engine_address = membership.address.to_string();
-        record.public_address.clear();
+        record.set_addresses(&addresses);
     });
     *context.joining.lock() = Some(OpenJoin {
         token: Some(token),
@@ -288,9 +265,9 @@ async fn join(
     let join = Join {
         // Without these, the engine would listen on every address, including the gate's, and
         // advertise the loopback interface, which breaks overlay networks.
-        listen_addr: std::net::SocketAddr::new(membership.address, 2377).to_string(),
-        advertise_addr: membership.address.to_string(),
-        data_path_addr: &context.data_path(),
+        listen_addr: SocketAddr::new(addresses.listen, 2377).to_string(),
+        advertise_addr: addresses.advertise.to_string(),
+        data_path_addr: &context.read_record(|record| record.data_path.clone()),
         remote_addrs: [context.manager_address()],
         join_token: &text,
         availability: "active",
@@ -323,6 +300,7 @@ impl GateContext {
             record.engine_address.clear();
             record.public_address.clear();
         });
+        self.set_advertised(None);
         *self.keys_given.lock() = None;
         self.statuses.clear();
         self.cluster.send_replace(ClusterUpdates::default());
@@ -367,7 +345,11 @@ mod tests {
     fn member(node_id: &str) -> Membership {
         Membership {
             node_id: node_id.to_owned(),
-            address: IpAddr::from([192, 0, 2, 1]),
+            addresses: Some(EngineAddresses {
+                listen: IpAddr::from([192, 0, 2, 1]),
+                advertise: IpAddr::from([192, 0, 2, 1]),
+                data_path: None,
+            }),
         }
     }
 
@@ -398,12 +380,6 @@ mod tests {
         assert_eq!(step(&swarm("active", GATE), "former"), Step::Leave);
         assert_eq!(step(&swarm("error", GATE), "n"), Step::Leave);
         assert_eq!(step(&swarm("error", ""), "n"), Step::Leave);
-        let mut moved = swarm("active", GATE);
-        moved.node_addr = "192.0.2.1".to_owned();
-        assert_eq!(step(&moved, "n"), Step::Stay);
-        moved.node_addr = "192.0.2.9".to_owned();
-        let to = IpAddr::from([192, 0, 2, 1]);
-        assert_eq!(step(&moved, "n"), Step::Moved { to });
         for manager in [GATE, ""] {
             let engine = swarm("active", manager);
             let left = next_step(&engine, &Wanted::Nothing, GATE, "n");

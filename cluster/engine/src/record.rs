@@ -47,15 +47,14 @@ pub(crate) struct GateRecord {
     pub(crate) former_id: String,
     #[prost(bytes = "vec", tag = "10")]
     pub(crate) former_roots: Vec<u8>,
-    /// The address that the engine uses now or will use after a restart. Empty if unknown.
+    /// The address that the engine listens on, or will listen on after a restart. Empty if unknown.
     #[prost(string, tag = "11")]
     pub(crate) engine_address: String,
-    /// The address or interface for container traffic, as the operator specified it. Empty to use
-    /// the address that the engine joins with.
+    /// The engine's address for container traffic, or empty if that is its advertised address.
+    /// Daemons before 0.5.0 also stored interface names.
     #[prost(string, tag = "12")]
     pub(crate) data_path: String,
-    /// The address that an engine advertised before it was taken over, if the host doesn't have that
-    /// address, for example behind NAT. The engine keeps advertising it.
+    /// The address that the engine advertises, or empty if that is the address that it listens on.
     #[prost(string, tag = "13")]
     pub(crate) public_address: String,
     /// Start time of the last engine process that was checked for skipped restarts, in nanoseconds

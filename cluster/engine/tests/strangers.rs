@@ -123,14 +123,19 @@ async fn only_the_engine_of_this_host_is_served() {
         allow_tls12: false,
     });
     let gate = gate.unwrap();
-    gate.set_data_path("eth1");
     gate.set_membership(Some(Membership {
         node_id: "node".to_owned(),
-        address: [127, 0, 0, 1].into(),
+        addresses: Some(waxseal_engine::EngineAddresses {
+            listen: [127, 0, 0, 1].into(),
+            advertise: [203, 0, 113, 1].into(),
+            data_path: Some([198, 51, 100, 1].into()),
+        }),
     }));
     // 1. The engine receives a token and exchanges it for a certificate.
     let (join, _open) = timeout(SOON, joins.recv()).await.unwrap().unwrap();
-    assert_eq!(join["DataPathAddr"], "eth1");
+    assert_eq!(join["ListenAddr"], "127.0.0.1:2377");
+    assert_eq!(join["AdvertiseAddr"], "203.0.113.1");
+    assert_eq!(join["DataPathAddr"], "198.51.100.1");
     assert_eq!(gate.status().borrow().authorization_plugins, ["policy"]);
     let address = join["RemoteAddrs"][0].as_str().unwrap();
     let token = join["JoinToken"].as_str().unwrap();

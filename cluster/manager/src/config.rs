@@ -34,6 +34,8 @@ pub struct ManagerConfig {
     pub listen: SocketAddr,
     /// Address advertised to other nodes, as `host:port`.
     pub advertise_addr: String,
+    /// The local address that other nodes' traffic arrives at, if that isn't the advertised address.
+    pub private_addr: Option<std::net::IpAddr>,
     /// The node's TLS identity and trusted roots.
     pub tls: Arc<LiveTls>,
     /// The wall clock.

@@ -159,6 +159,7 @@ impl World {
             node_id: "m1".into(),
             cluster_id: CLUSTER.into(),
             advertise_addr: "192.0.2.1:2377".into(),
+            private_addr: None,
             feature_level: crate::FEATURE_LEVEL,
             leader_client: Arc::new(LeaderClient::ended(Arc::clone(&state), clock.clone())),
             state,

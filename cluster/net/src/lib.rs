@@ -3,4 +3,4 @@
 pub mod http1;
 mod tcp;
 
-pub use tcp::{connect_tcp, host_and_port};
+pub use tcp::{connect_tcp, host_and_port, source_address};

@@ -1,6 +1,10 @@
 //! TCP connections to a host with multiple addresses, some of which may not respond.
 
-use std::{io, net::SocketAddr, time::Duration};
+use std::{
+    io,
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket},
+    time::Duration,
+};
 
 use tokio::{
     net::{TcpStream, lookup_host},
@@ -39,6 +43,18 @@ pub fn host_and_port(address: &str) -> io::Result<(&str, u16)> {
             let text = "the address is not in the form HOST:PORT";
             io::Error::new(io::ErrorKind::InvalidInput, text)
         })
+}
+
+/// Returns the local address that connections to `remote` come from, or `None` if there is no route.
+pub fn source_address(remote: SocketAddr) -> Option<IpAddr> {
+    let any: IpAddr = match remote {
+        SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
+        SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
+    };
+    // Connecting a UDP socket sends no packets.
+    let socket = UdpSocket::bind((any, 0)).ok()?;
+    socket.connect(remote).ok()?;
+    Some(socket.local_addr().ok()?.ip().to_canonical())
 }
 
 fn without_brackets(host: &str) -> &str {

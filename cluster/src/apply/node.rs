@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::effect::Effect;
 use crate::{
-    REVOCATION_LEVEL, Refusal,
+    RELEASE_0_5_LEVEL, REVOCATION_LEVEL, Refusal,
     objects::{
         Ban, CertificateInUse, CreateNode, Node, NodeObservation, NodeRole, NodeState, NodeStatus,
         ObserveNodes, RemoveNode, Task, TaskState, TaskStatus, UpdateNode,
@@ -328,7 +328,14 @@ fn observe(node: &Node, observation: NodeObservation, stamp: &Stamp, level: u32)
         new.network_keys_seen = observation.network_keys_seen.unwrap_or_default();
     }
     new.released_at = node.released_at.max(observation.released_at);
-    (parts || has_keys || !is_same || new.released_at != node.released_at).then_some(new)
+    // The report follows a join closely. A new version would fail a `node update` at that moment.
+    if let Some(advertised) = observation.advertised
+        && level >= RELEASE_0_5_LEVEL
+    {
+        new.advertised = Some(advertised).filter(|it| !it.node.is_empty());
+    }
+    let is_noted = new.released_at != node.released_at || new.advertised != node.advertised;
+    (parts || has_keys || !is_same || is_noted).then_some(new)
 }
 
 /// Records that a session uses the newest certificate, so the previous one is no longer accepted.

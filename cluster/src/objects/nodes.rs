@@ -133,3 +133,15 @@ impl Takeover {
         !self.first_to_return.is_empty()
     }
 }
+
+impl Node {
+    /// Returns the address at which other hosts reach this node's Docker Engine. If the node doesn't
+    /// report one, that is assumed to be the address that the node connects from.
+    pub fn engine_address(&self) -> &str {
+        match &self.advertised {
+            Some(advertised) if advertised.engine.is_empty() => &advertised.node,
+            Some(advertised) => &advertised.engine,
+            None => &self.status().addr,
+        }
+    }
+}

@@ -4380,7 +4380,7 @@ pub struct TakeEngineRequest {
 pub struct TakeEngineResponse {}
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct OtherEnginesRequest {}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct OtherEnginesResponse {
     /// IP addresses, in the order to try them
     #[prost(string, repeated, tag = "1")]
@@ -4389,6 +4389,11 @@ pub struct OtherEnginesResponse {
     /// later gets the caller's address, so the caller doesn't need to wait for it.
     #[prost(bool, tag = "2")]
     pub is_alone: bool,
+    /// The other connected engines that don't advertise their nodes' addresses. Since 0.5.0.
+    #[prost(message, repeated, tag = "3")]
+    pub mismatched: ::prost::alloc::vec::Vec<
+        ::waxseal_cluster::objects::AdvertisedAddresses,
+    >,
 }
 /// Generated client implementations.
 pub mod engines_client {

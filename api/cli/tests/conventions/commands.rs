@@ -78,6 +78,7 @@ pub(crate) const COMMANDS: &[(&str, &[Kind])] = &[
     ("network ls", &[Lists("")]),
     ("network mtu", &[Reports]),
     ("network rotate-keys", &[Reports, Waits("", "/rotate"), Destroys("")]),
+    ("node address", &[Reports, Previews]),
     ("node approve", &[Reports, Waits("x2", "/approve"), Destroys("--discard-unsaved x2")]),
     ("node copy-file", &[NoResult]),
     ("node demote", &[NoResult, REMOVES]),

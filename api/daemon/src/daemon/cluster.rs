@@ -15,7 +15,10 @@ use waxseal_api::{
     LogLine, LogRequest, ManagerGroup, Membership, NodeControl, Registry, RegistryCredentials,
     RegistryError, RestoreRequest, Restored, ShareProgress, StateReader, Store, Unlocked, Warning,
 };
-use waxseal_api_types::nodes::{RejoinProgress, TaskFile, TaskFiles};
+use waxseal_api_types::{
+    addresses::{AddressRequest, NodeAddresses},
+    nodes::{RejoinProgress, TaskFile, TaskFiles},
+};
 use waxseal_async_impl::async_impl;
 use waxseal_ca::{JoinToken, rotation::UnsignedRoot};
 use waxseal_cluster::{
@@ -54,7 +57,10 @@ pub struct DaemonCluster(pub Arc<Daemon>);
 impl NodeControl for DaemonCluster {
     fn daemon(&self) -> DaemonInfo {
         let context = &self.0.context;
-        with_live_config(&context.info, &context.config.live.borrow())
+        DaemonInfo {
+            name: context.facts.hostname(),
+            ..with_live_config(&context.info, &context.config.live.borrow())
+        }
     }
 
     fn local(&self) -> LocalNode {
@@ -175,6 +181,20 @@ impl NodeControl for DaemonCluster {
             waits_for: waits_for.map(str::to_owned),
             error,
         }
+    }
+
+    fn addresses(&self) -> Result<NodeAddresses, ClusterError> {
+        self.0.addresses()
+    }
+
+    async fn change_addresses(
+        &self,
+        request: AddressRequest,
+    ) -> Result<NodeAddresses, ClusterError> {
+        detached(&self.0, async move |daemon| {
+            daemon.change_addresses(request).await
+        })
+        .await
     }
 
     async fn task_files(&self) -> Result<TaskFiles, ClusterError> {

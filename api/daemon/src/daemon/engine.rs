@@ -9,7 +9,7 @@ use waxseal_cluster::{
 };
 use waxseal_engine::Membership;
 
-use crate::{daemon::Daemon, files::node_file::NodeFile, member::engine::engine_address};
+use crate::{daemon::Daemon, member::Member};
 
 /// Timeout for the engine to leave. Its service tasks get 10 s to stop.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(13);
@@ -20,20 +20,12 @@ const KNOWN_INTERVAL: Duration = Duration::from_millis(50);
 
 impl Daemon {
     /// Assigns the engine to run this node's containers.
-    pub(crate) fn assign_engine(&self, node: &NodeFile) {
-        let Some(gate) = &self.context.gate else {
-            return;
-        };
-        match engine_address(node) {
-            Some(address) => gate.set_membership(Some(Membership {
-                node_id: node.node_id.clone(),
-                address,
-            })),
-            None => tracing::warn!(
-                address = %node.advertise_addr,
-                "this host's Docker Engine can't join the cluster because this node's address is \
-                 not an IP address"
-            ),
+    pub(crate) fn assign_engine(&self, member: &Member) {
+        if let Some(gate) = &self.context.gate {
+            gate.set_membership(Some(Membership {
+                node_id: member.node_file.node_id.clone(),
+                addresses: member.local_manager.addresses.get().engine(),
+            }));
         }
     }
 

@@ -21,8 +21,7 @@ use waxseal_manager::{NewCluster, Start};
 use zeroize::Zeroize;
 
 use crate::{
-    address::{local_addresses, manager::is_local, resolve_advertise, resolve_listen},
-    config::DaemonConfig,
+    address::{AddressError, Addresses},
     context::DaemonContext,
     error::{AnyError, internal},
     files::{
@@ -32,35 +31,6 @@ use crate::{
     member::{Member, local_manager::LocalManager},
     storage::NodeStorage,
 };
-
-/// The addresses of a cluster's first manager.
-pub(crate) struct Addresses {
-    pub(crate) listen: SocketAddr,
-    pub(crate) advertise: SocketAddr,
-    /// The addresses as the operator specified them.
-    pub(crate) listen_asked: String,
-    pub(crate) advertise_asked: String,
-}
-
-impl Addresses {
-    /// Validates and resolves the requested addresses.
-    pub(crate) fn resolve(
-        config: &DaemonConfig,
-        listen: &str,
-        advertise: &str,
-    ) -> Result<Addresses, ClusterError> {
-        let local = local_addresses()?;
-        let (listen_asked, advertise_asked) = (listen.to_owned(), advertise.to_owned());
-        let listen = resolve_listen(listen, &local)?;
-        let default = config.default_advertise_addr.as_deref();
-        Ok(Addresses {
-            listen,
-            advertise: resolve_advertise(advertise, default, listen, &local)?,
-            listen_asked,
-            advertise_asked,
-        })
-    }
-}
 
 /// A validated `swarm init` request.
 pub(crate) struct InitPlan {
@@ -73,15 +43,15 @@ pub(crate) fn plan(
     context: &DaemonContext,
     request: InitRequest,
 ) -> Result<InitPlan, ClusterError> {
-    context.take_data_path(&request.data_path_addr)?;
-    Ok(InitPlan {
-        addresses: Addresses::resolve(
-            &context.config,
-            &request.listen_addr,
-            &request.advertise_addr,
-        )?,
-        request,
-    })
+    context.check_data_path(&request.data_path_addr)?;
+    let addresses = Addresses::new(
+        &request.listen_addr,
+        &request.advertise_addr,
+        &request.data_path_addr,
+        &context.host(&[])?,
+    )?;
+    addresses.check_listens()?;
+    Ok(InitPlan { addresses, request })
 }
 
 /// The first manager of a cluster, with its keys in memory.
@@ -180,16 +150,12 @@ pub(crate) fn write_first_keys(
     incarnation: u64,
 ) -> Result<WrittenKeys, ClusterError> {
     let header = &first.keys.header;
-    let node_file = NodeFile {
+    let mut node_file = NodeFile {
         manager: true,
-        listen_addr: addresses.listen.to_string(),
-        advertise_addr: addresses.advertise.to_string(),
-        listen_asked: addresses.listen_asked.clone(),
-        advertise_asked: addresses.advertise_asked.clone(),
-        advertise_local: is_local(&addresses.advertise),
         incarnation,
         ..NodeFile::joining(&header.cluster_id, &header.node_id)
     };
+    addresses.store(&mut node_file);
     storage.write_node_file(&node_file).map_err(internal)?;
     let disk = &storage.disk;
     let keys =
@@ -237,7 +203,7 @@ fn new_state(
         &cluster,
         authority,
         random_id(getrandom::fill)?,
-        addresses.advertise,
+        addresses,
         request.availability,
     )?;
     Ok((cluster, first))
@@ -249,9 +215,10 @@ pub(crate) fn first_node(
     cluster: &Cluster,
     authority: &RootAuthority,
     node_id: String,
-    advertise: SocketAddr,
+    addresses: &Addresses,
     availability: Availability,
 ) -> Result<FirstNode, AnyError> {
+    let advertise = addresses.advertise().ok_or(AddressError::None)?;
     let now = context.clock.now();
     let trust = TrustBundle::from_pem(authority.cert_pem().as_bytes(), now)?;
     let key = NodeKey::generate()?;

@@ -12,12 +12,7 @@ use waxseal_ca::{LiveTls, NodeCredentials, Role, TrustBundle};
 use waxseal_cluster::chain_text;
 
 use crate::{
-    address::{
-        local_addresses,
-        manager::{ManagerAddresses, is_local, manager_addresses},
-        resolve_advertise, resolve_listen, source_address, with_default_port,
-    },
-    config::DaemonConfig,
+    address::{AddressError, Addresses, Host, source_toward, with_default_port},
     context::DaemonContext,
     daemon::{Control, Daemon, leave::undo_join, status::view::View},
     error::{MemberError, internal},
@@ -56,7 +51,9 @@ impl Daemon {
             .map(|addr| (String::new(), addr.clone()));
         let view = View {
             remotes: remotes.collect(),
-            node_addr: source_text(&request.remote_addrs),
+            node_addr: source_toward(&request.remote_addrs)
+                .map(|address| address.to_string())
+                .unwrap_or_default(),
             ..View::bare(self.after(LocalNodeEvent::Begin))
         };
         self.set_view(view);
@@ -180,12 +177,13 @@ async fn begin(
     mut request: JoinRequest,
 ) -> Result<(WrittenJoin, Withdrawal), ClusterError> {
     // Validate the request before contacting any manager.
-    Addresses::from_join_request(&context.config, &request)?;
+    let host = context.host(&request.remote_addrs)?.with_unknown_route();
+    choose_addresses(&request, &host)?;
     if request.join_token.is_empty() {
         return Err(ClusterError::InvalidArgument(NO_TOKEN.to_owned())
             .because(ErrorReason::JoinTokenInvalid));
     }
-    context.take_data_path(&request.data_path_addr)?;
+    context.check_data_path(&request.data_path_addr)?;
     let remotes: Vec<String> = request
         .remote_addrs
         .iter()
@@ -203,8 +201,8 @@ async fn begin(
     let withdrawal = Withdrawal::for_join(&joined, &context.clock);
     // A hostname can have several addresses. Only now do we know which one responded, and therefore
     // which local address routes to the manager.
-    request.remote_addrs = vec![joined.manager_address.to_string()];
-    let addresses = Addresses::from_join_request(&context.config, &request)?;
+    let host = context.host(&[joined.manager_address.to_string()])?;
+    let addresses = choose_addresses(&request, &host)?;
     Ok((
         WrittenJoin::write(context, joined, addresses).await?,
         withdrawal,
@@ -236,19 +234,14 @@ impl WrittenJoin {
         let is_manager = identity.role == Role::Manager;
         let mut node_file = NodeFile {
             manager: is_manager,
-            listen_addr: addresses.listen_asked.clone(),
-            advertise_addr: addresses.as_worker.clone(),
-            listen_asked: addresses.listen_asked.clone(),
-            advertise_asked: addresses.advertise_asked.clone(),
             managers: managers.iter().map(Into::into).collect(),
             ..NodeFile::joining(&identity.cluster_id, &identity.node_id)
         };
+        addresses.store(&mut node_file);
         // 1. Prepare the state that only managers have.
         let (mut raft, mut unlock) = (None, UnlockState::default());
         if is_manager {
-            let addresses = addresses.as_manager?;
-            addresses.record(&mut node_file);
-            node_file.advertise_local = is_local(&addresses.advertise);
+            addresses.check_listens()?;
             let remotes: Vec<_> = managers.into_iter().map(|known| known.address).collect();
             let tls = LiveTls::new(Arc::clone(&trust), None, Arc::clone(&context.clock));
             let fetched = fetch_unlock_key(&remotes, &tls, &trust, &credentials).await;
@@ -317,46 +310,9 @@ fn with_cleanup_hint(error: ClusterError, node_id: &str) -> ClusterError {
     ))
 }
 
-/// A joining node's addresses, before its role is known.
-struct Addresses {
-    listen_asked: String,
-    advertise_asked: String,
-    /// The address to advertise if the node becomes a worker, which doesn't listen.
-    as_worker: String,
-    /// The addresses to use if the node becomes a manager.
-    as_manager: Result<ManagerAddresses, ClusterError>,
-}
-
-impl Addresses {
-    /// Validates the requested addresses for both roles.
-    fn from_join_request(
-        config: &DaemonConfig,
-        request: &JoinRequest,
-    ) -> Result<Addresses, ClusterError> {
-        let (listen, advertise) = (&request.listen_addr, &request.advertise_addr);
-        let as_worker = advertised(config, request)?;
-        let default = config.default_advertise_addr.as_deref();
-        let as_manager = manager_addresses(default, listen, advertise, &request.remote_addrs);
-        Ok(Addresses {
-            listen_asked: listen.clone(),
-            advertise_asked: advertise.clone(),
-            as_worker,
-            as_manager: as_manager.map_err(ClusterError::from),
-        })
-    }
-}
-
-/// Returns the requested advertise address, or else the local address that routes to the manager. A
-/// worker doesn't listen, but a requested address must still be valid.
-fn advertised(config: &DaemonConfig, request: &JoinRequest) -> Result<String, ClusterError> {
-    let local = local_addresses()?;
-    let listen = resolve_listen(&request.listen_addr, &local)?;
-    let default = config.default_advertise_addr.as_deref();
-    if request.advertise_addr.is_empty() && default.is_none() {
-        return Ok(source_text(&request.remote_addrs));
-    }
-    let advertise = resolve_advertise(&request.advertise_addr, default, listen, &local)?;
-    Ok(advertise.ip().to_string())
+fn choose_addresses(request: &JoinRequest, host: &Host) -> Result<Addresses, AddressError> {
+    let (listen, advertise) = (&request.listen_addr, &request.advertise_addr);
+    Addresses::new(listen, advertise, &request.data_path_addr, host)
 }
 
 /// Converts a join error to an API error with Docker Engine's messages.
@@ -380,9 +336,4 @@ fn join_error(error: &JoinError) -> ClusterError {
         }
         _ => ClusterError::Internal(text),
     }
-}
-
-/// Returns the local address that routes to the first remote, or an empty string if unknown.
-fn source_text(remotes: &[String]) -> String {
-    source_address(remotes).map_or_else(String::new, |address| address.to_string())
 }

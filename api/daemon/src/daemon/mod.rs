@@ -1,5 +1,6 @@
 //! The daemon: the local node's state and its transitions.
 
+mod addresses;
 pub(crate) mod cluster;
 mod demotion;
 mod engine;
@@ -21,17 +22,16 @@ use time::OffsetDateTime;
 use tokio::{sync::Mutex, task::JoinHandle};
 use tokio_util::sync::CancellationToken;
 use waxseal_agent::Found;
-use waxseal_api::{ClusterError, RestoreRequest, Restored};
+use waxseal_api::{ClusterError, RestoreRequest, RestoreSource, Restored};
 use waxseal_api_types::ErrorReason;
 use waxseal_autolock::{CollectedShares, LocalNodeEvent, LocalNodeState};
 use waxseal_cluster::{chain_text, objects::TaskStatus};
 use waxseal_manager::Manager;
 
 use crate::{
-    address::host_of,
+    address::Addresses,
     context::DaemonContext,
     daemon::{
-        init::Addresses,
         join::cancel_join,
         restore::restore_cluster,
         status::{
@@ -106,7 +106,6 @@ impl Daemon {
     pub(crate) fn enter_member_state(self: &Arc<Daemon>, control: &mut Control, member: Member) {
         let view = View {
             node_id: member.node_file.node_id.clone(),
-            node_addr: host_of(&member.node_file.advertise_addr),
             local_manager: Some(Arc::clone(&member.local_manager)),
             agent: Some(member.agent.status()),
             ..View::bare(self.after(LocalNodeEvent::Ready))
@@ -114,7 +113,7 @@ impl Daemon {
         let storage = &self.context.storage;
         storage.record_role(member.local_manager.is_manager());
         self.watch_local_manager(&member.local_manager);
-        self.assign_engine(&member.node_file);
+        self.assign_engine(&member);
         self.set_view(view);
         let daemon = Arc::downgrade(self);
         member.agent.set_reporter(move || {
@@ -159,7 +158,7 @@ impl Daemon {
             if !is_same {
                 return;
             }
-            let addr = daemon.view().node_addr.clone();
+            let addr = daemon.view().address();
             let failed = std::mem::replace(&mut *control, Control::Error);
             daemon.enter_error_state(&mut control, cause, &addr);
             if let Control::Member(member) = failed {
@@ -196,12 +195,8 @@ impl Daemon {
             Control::Member(ref mut member)
                 if request.force_new_cluster && member.local_manager.is_manager() =>
             {
-                let node_id = member.force_new_cluster(Some(&request)).await?;
-                self.set_view(View {
-                    node_addr: host_of(&member.node_file.advertise_addr),
-                    ..self.view().as_ref().clone()
-                });
-                return Ok(node_id);
+                let change = addresses::forced_change(&request);
+                return self.force_new_cluster(member, &change).await;
             }
             Control::Locked { .. } if request.force_new_cluster => {
                 return Err(ClusterError::Locked);
@@ -230,11 +225,14 @@ impl Daemon {
             return Err(ClusterError::AlreadyInSwarm);
         }
         self.ensure_no_cluster_state()?;
-        let addresses = Addresses::resolve(
-            &self.context.config,
-            &request.listen_addr,
-            &request.advertise_addr,
-        )?;
+        let data_path = match &request.source {
+            RestoreSource::Backup { .. } => "",
+            RestoreSource::Stock(manager) => &manager.data_path_addr,
+        };
+        self.context.check_data_path(data_path)?;
+        let (listen, advertise) = (&request.listen_addr, &request.advertise_addr);
+        let addresses = Addresses::new(listen, advertise, data_path, &self.context.host(&[])?)?;
+        addresses.check_listens()?;
         self.publish_transition(LocalNodeEvent::Begin);
         let started = restore_cluster(&self.context, addresses, request).await;
         let (member, restored) = started.inspect_err(|_| self.reset_to_inactive())?;
@@ -363,7 +361,15 @@ impl Daemon {
                     "This manager is not participating in the swarm: {why}"
                 ))),
             },
-            (None, LocalNodeState::Active) if view.is_manager() => Err(ClusterError::Preparing),
+            (None, LocalNodeState::Active) if view.is_manager() => {
+                let missing = view
+                    .local_manager
+                    .iter()
+                    .find_map(|it| it.missing_addresses());
+                Err(missing.map_or(ClusterError::Preparing, |why| {
+                    ClusterError::Unavailable(format!("This manager is not running: {why}"))
+                }))
+            }
             (_, LocalNodeState::Pending)
                 if self.context.storage.root.read_role_marker() == Some(true) =>
             {
@@ -406,7 +412,7 @@ impl Daemon {
     pub(crate) fn publish_transition(&self, event: LocalNodeEvent) {
         let view = self.view();
         self.set_view(View {
-            node_addr: view.node_addr.clone(),
+            node_addr: view.address(),
             ..View::bare(self.after(event))
         });
     }

@@ -60,10 +60,46 @@ pub(crate) struct NodeFile {
     /// host's address changes.
     #[prost(bool, tag = "14")]
     pub(crate) advertise_local: bool,
-    /// CRC-32 of the encoding without this field. Corruption must be detected because this file
-    /// determines whether the rest of the directory is kept.
+    /// CRC-32 of the encoding without this field, which is written last. Corruption must be detected
+    /// because this file determines whether the rest of the directory is kept.
     #[prost(fixed32, tag = "15")]
     pub(crate) checksum: u32,
+    /// Absent if a daemon before 0.5.0 wrote the file.
+    #[prost(message, optional, tag = "16")]
+    pub(crate) addresses: Option<StoredAddresses>,
+}
+
+/// The parts of [`Addresses`](crate::address::Addresses) that older daemons don't read.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub(crate) struct StoredAddresses {
+    #[prost(message, optional, tag = "1")]
+    pub(crate) listen: Option<StoredBinding>,
+    #[prost(message, optional, tag = "2")]
+    pub(crate) advertise: Option<StoredBinding>,
+    #[prost(message, optional, tag = "3")]
+    pub(crate) data_path: Option<StoredBinding>,
+    #[prost(message, optional, tag = "4")]
+    pub(crate) private: Option<StoredBinding>,
+    #[prost(string, tag = "5")]
+    pub(crate) data_path_asked: String,
+    #[prost(bool, tag = "6")]
+    pub(crate) engine_advertises_private: bool,
+}
+
+/// An IP address, and where the host last had it.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub(crate) struct StoredBinding {
+    #[prost(string, tag = "1")]
+    pub(crate) address: String,
+    #[prost(string, tag = "2")]
+    pub(crate) original: String,
+    #[prost(bool, tag = "3")]
+    pub(crate) was_local: bool,
+    /// Empty if the interface is unknown.
+    #[prost(string, tag = "4")]
+    pub(crate) interface: String,
+    #[prost(string, repeated, tag = "5")]
+    pub(crate) neighbors: Vec<String>,
 }
 
 #[derive(Clone, PartialEq, Eq, Message)]
@@ -243,12 +279,19 @@ impl NodeFile {
         summed.is_some_and(|summed| checksum(summed) == self.checksum) && phase.is_ok() && known
     }
 
-    fn sum(&self) -> u32 {
+    /// Encodes the file. The checksum comes last, although its field number isn't the highest.
+    pub(crate) fn to_bytes(&self) -> Vec<u8> {
         let unsummed = NodeFile {
             checksum: 0,
             ..self.clone()
         };
-        checksum(&unsummed.encode_to_vec())
+        let mut bytes = unsummed.encode_to_vec();
+        let sum = NodeFile {
+            checksum: checksum(&bytes),
+            ..NodeFile::default()
+        };
+        bytes.extend(sum.encode_to_vec());
+        bytes
     }
 
     /// Replaces the file atomically.
@@ -256,12 +299,11 @@ impl NodeFile {
     /// # Errors
     /// Returns [`NodeFileError::Io`] and leaves the file unchanged.
     pub(crate) fn write(&self, disk: &dyn Disk, path: &Path) -> Result<(), NodeFileError> {
-        let mut file = NodeFile {
+        let file = NodeFile {
             format: NODE_FILE_FORMAT,
             ..self.clone()
         };
-        file.checksum = file.sum();
-        write_atomically(disk, path, &file.encode_to_vec()).map_err(|source| NodeFileError::Io {
+        write_atomically(disk, path, &file.to_bytes()).map_err(|source| NodeFileError::Io {
             path: path.to_owned(),
             source,
         })
@@ -318,6 +360,7 @@ mod tests {
             log_void: false,
             advertise_local: false,
             checksum: 0,
+            addresses: None,
         }
     }
 
@@ -388,7 +431,7 @@ mod tests {
             listen_asked: String::new(),
             ..member()
         };
-        old.checksum = old.sum();
+        old.checksum = checksum(&old.encode_to_vec());
         std::fs::write(&path, old.encode_to_vec()).unwrap();
         let read = NodeFile::read(&path).unwrap().unwrap();
         assert_eq!(read, old);

@@ -20,13 +20,17 @@ use waxseal_cluster::chain_text;
 use waxseal_manager::{Manager, ManagerConfig, OwnCertificate, Start, StartError};
 
 use crate::{
+    address::ManagerAddresses,
     context::DaemonContext,
     error::MemberError,
     files::{
         keys::{Keys, KeysError, new_raft_keys},
         node_file::{NodeFile, NodeFileError, Phase},
     },
-    member::unlock::state::{EnrollmentTimes, StoreHistory},
+    member::{
+        addresses::CurrentAddresses,
+        unlock::state::{EnrollmentTimes, StoreHistory},
+    },
 };
 
 /// Owns the node's keys and its manager, if one is running.
@@ -51,8 +55,11 @@ pub(crate) struct LocalManager {
     turn: Mutex<()>,
     /// The error from the last start attempt.
     trouble: SyncMutex<Option<String>>,
-    /// The advertised address, if this worker got it from its engine after it started.
-    pub(crate) adopted_address: SyncMutex<Option<String>>,
+    pub(crate) addresses: CurrentAddresses,
+    /// The addresses that the manager last started with.
+    started_with: SyncMutex<Option<ManagerAddresses>>,
+    /// Notified when the manager has started a new cluster without the other managers.
+    new_clusters: watch::Sender<()>,
     /// True if the cluster was recreated without this manager.
     pub(super) left_behind: AtomicBool,
     /// Set once if the manager stops unexpectedly, after which the node can't continue.
@@ -94,7 +101,9 @@ impl LocalManager {
             started: Notify::new(),
             turn: Mutex::default(),
             trouble: SyncMutex::default(),
-            adopted_address: SyncMutex::default(),
+            addresses: CurrentAddresses::load(context)?,
+            started_with: SyncMutex::default(),
+            new_clusters: watch::Sender::new(()),
             left_behind: AtomicBool::new(false),
             failed: watch::Sender::new(None),
             stopped: CancellationToken::new(),
@@ -126,16 +135,6 @@ impl LocalManager {
         let manager = self.manager();
         manager.is_some_and(|manager| manager.raft.is_left_behind())
             || self.left_behind.load(Ordering::Relaxed)
-    }
-
-    /// Returns the address that this node's agent uses to reach the local manager.
-    pub(crate) fn own_address(&self) -> Option<ManagerAddress> {
-        let manager = self.manager()?;
-        let mut own = manager.address()?;
-        if own.ip().is_unspecified() {
-            own.set_ip(std::net::Ipv4Addr::LOCALHOST.into());
-        }
-        Some(ManagerAddress::new(manager.node_id(), &own.to_string()))
     }
 
     /// Starts the manager as described by `node.pb`, unless it is already running.
@@ -192,6 +191,20 @@ impl LocalManager {
         self.start_from_files(&self.stopped).await
     }
 
+    /// Restarts a running manager if its addresses have changed.
+    ///
+    /// # Errors
+    /// Returns a [`MemberError`] and leaves the manager stopped. The supervisor starts it again.
+    pub(crate) async fn move_manager(&self) -> Result<(), MemberError> {
+        let _turn = self.turn.lock().await;
+        let has_moved = *self.started_with.lock() != self.addresses.get().manager();
+        if self.manager().is_none() || !has_moved {
+            return Ok(());
+        }
+        self.clear().await;
+        self.start_from_files(&self.stopped).await
+    }
+
     /// Returns an error if the Raft keys are missing. A demotion removes them before it installs
     /// the worker certificate.
     async fn require_raft_keys(&self) -> Result<(), MemberError> {
@@ -236,6 +249,7 @@ impl LocalManager {
     }
 
     async fn launch(&self, start: Start) -> Result<(), MemberError> {
+        let is_new_cluster = matches!(start, Start::ForceNew);
         let started = self.start_manager(start).await;
         *self.trouble.lock() = started.as_ref().err().map(|error| chain_text(error));
         let manager = Arc::new(started?);
@@ -249,6 +263,9 @@ impl LocalManager {
         });
         self.manager.store(Some(manager));
         self.started.notify_one();
+        if is_new_cluster {
+            self.new_clusters.send_replace(());
+        }
         Ok(())
     }
 
@@ -300,12 +317,9 @@ impl LocalManager {
     fn config(&self, keys: &Keys, node_file: &NodeFile) -> Result<ManagerConfig, MemberError> {
         let context = &self.context;
         let raft = keys.file().raft.as_ref().ok_or(MemberError::NoRaftKeys)?;
-        let listen = node_file
-            .listen_addr
-            .parse()
-            .map_err(|_| MemberError::Address {
-                text: node_file.listen_addr.clone(),
-            })?;
+        let addresses = self.addresses.get().manager();
+        *self.started_with.lock() = addresses;
+        let addresses = addresses.ok_or(MemberError::NoAddress)?;
         Ok(ManagerConfig {
             owner: Owner {
                 cluster_id: node_file.cluster_id.clone(),
@@ -314,8 +328,9 @@ impl LocalManager {
             },
             deks: raft.deks(),
             dir: context.storage.raft_dir(),
-            listen,
-            advertise_addr: node_file.advertise_addr.clone(),
+            listen: addresses.listen,
+            advertise_addr: addresses.advertise.to_string(),
+            private_addr: addresses.private,
             tls: Arc::clone(&self.tls),
             clock: Arc::clone(&context.clock),
             changes: context.changes.clone(),
@@ -374,6 +389,19 @@ impl LocalManager {
 }
 
 impl LocalCa for LocalManager {
+    fn own_manager(&self) -> Option<ManagerAddress> {
+        let manager = self.manager()?;
+        let mut own = manager.address()?;
+        if own.ip().is_unspecified() {
+            own.set_ip(std::net::Ipv4Addr::LOCALHOST.into());
+        }
+        Some(ManagerAddress::new(manager.node_id(), &own.to_string()))
+    }
+
+    fn new_clusters(&self) -> watch::Receiver<()> {
+        self.new_clusters.subscribe()
+    }
+
     fn managers(&self) -> Vec<ManagerAddress> {
         let known = self
             .manager()

@@ -1,7 +1,6 @@
 //! A cluster member, which consists of the node's agent and, on a manager node, its manager.
 
-mod address_change;
-pub(crate) mod engine;
+mod addresses;
 mod file_keeper;
 pub(crate) mod local_manager;
 mod raft_join;
@@ -14,23 +13,19 @@ use std::sync::Arc;
 
 use tokio_util::task::TaskTracker;
 use waxseal_agent::{Agent, AgentConfig, IdentityStore, LocalCa, ManagerAddress};
-use waxseal_api::{ClusterError, InitRequest};
+use waxseal_api::ClusterError;
 use waxseal_cluster::chain_text;
 use waxseal_manager::StartError;
 
 use crate::{
-    address::{local_addresses, manager::is_local, resolve_advertise, resolve_listen},
-    config::DaemonConfig,
+    address::{Addresses, Host},
     error::MemberError,
     files::node_file::{NodeFile, Phase},
     member::{
-        address_change::AddressFollower, engine::follow_engine_address, file_keeper::keep_files,
-        local_manager::LocalManager, supervisor::Supervisor, unlock_key::UnlockKeyFollower,
+        file_keeper::keep_files, local_manager::LocalManager, supervisor::Supervisor,
+        unlock_key::UnlockKeyFollower,
     },
 };
-
-/// The default listen address of `docker swarm init`.
-const DEFAULT_LISTEN: &str = "0.0.0.0:2377";
 
 pub(crate) struct Member {
     pub(crate) node_file: NodeFile,
@@ -47,7 +42,11 @@ impl Member {
             local_manager.clear_former_log().await?;
         } else if context.storage.node_file()?.phase() != Phase::JoiningRaft {
             // While the node is joining, the supervisor starts the manager in the background.
-            local_manager.start().await?;
+            match local_manager.start().await {
+                // The supervisor also starts the manager once its interface is up.
+                Err(error) if error.awaits_address() => {}
+                started => started?,
+            }
         }
         // Starting the manager may have changed `node.pb`.
         let node_file = context.storage.remember_node_file()?;
@@ -63,14 +62,9 @@ impl Member {
             renewed: agent.renewed(),
         };
         tasks.spawn(supervisor.run());
-        let follower = AddressFollower {
-            local_manager: Arc::clone(&local_manager),
-            managers: agent.known_managers(),
-        };
-        tasks.spawn(follower.run());
+        tasks.spawn(Arc::clone(&local_manager).follow_addresses());
         tasks.spawn(Arc::clone(&local_manager).keep_saved_keys());
         tasks.spawn(Arc::clone(&local_manager).run_enrollment());
-        tasks.spawn(follow_engine_address(Arc::clone(&local_manager)));
         tasks.spawn(keep_files(Arc::clone(&local_manager)));
         Ok(Member {
             node_file,
@@ -83,10 +77,11 @@ impl Member {
     /// Makes this the only manager, keeping all data in its log. The agent and tasks keep running.
     ///
     /// If this is interrupted, the log stays complete and lists either the old members or only this
-    /// one. The next start resumes from there.
+    /// one. The next start resumes from there. The caller holds the lock for changing addresses.
     pub(crate) async fn force_new_cluster(
         &mut self,
-        request: Option<&InitRequest>,
+        addresses: Addresses,
+        host: &Host,
     ) -> Result<String, ClusterError> {
         let context = &self.local_manager.context;
         let internal = |error: &(dyn std::error::Error + 'static)| {
@@ -95,23 +90,19 @@ impl Member {
                 chain_text(error)
             ))
         };
-        if request.is_some_and(|request| !request.data_path_addr.is_empty()) {
-            return Err(ClusterError::InvalidArgument(
-                "--data-path-addr cannot be changed with --force-new-cluster, because this node's \
-                 containers keep running: omit the flag"
-                    .to_owned(),
-            ));
-        }
         let storage = &context.storage;
         let former = storage.node_file().map_err(|error| internal(&error))?;
         let mut file = former.clone();
-        if let Some(request) = request {
-            apply_requested_addresses(&context.config, &mut file, request)?;
-        }
+        addresses.store(&mut file);
         file.phase = Phase::ForcingNewCluster.into();
         // This log now defines the cluster, even if it was about to be discarded for a new join.
         file.log_void = false;
-        let prepare = || Ok(context.storage.write_node_file(&file)?);
+        let prepare = || {
+            storage.write_node_file(&file)?;
+            self.local_manager.addresses.set(addresses, host);
+            self.local_manager.move_engine(false);
+            Ok(())
+        };
         if let Err(error) = self.local_manager.restart(prepare).await {
             if matches!(error, MemberError::Manager(StartError::NothingToForce)) {
                 // Go back to trying to join the Raft group.
@@ -122,9 +113,6 @@ impl Member {
             }
             return Err(internal(&error));
         }
-        let own = self.local_manager.own_address();
-        self.agent.use_managers(own.into_iter().collect());
-
         self.node_file = storage.node_file().map_err(|error| internal(&error))?;
         Ok(self.node_file.node_id.clone())
     }
@@ -156,12 +144,10 @@ fn start_agent(
     node_file: &NodeFile,
     local_manager: &Arc<LocalManager>,
 ) -> Result<Agent, MemberError> {
-    // A manager's agent connects to it directly, regardless of the advertised address. The other
-    // managers are fallbacks for when there is no leader or this node is demoted.
     let mut managers: Vec<ManagerAddress> = node_file.managers.iter().map(Into::into).collect();
-    if let Some(own) = local_manager.own_address() {
-        managers.retain(|manager| manager.node_id != node_file.node_id);
-        managers.insert(0, own);
+    if managers.is_empty() && local_manager.is_manager() {
+        let own = local_manager.addresses.get().advertise();
+        managers.extend(own.map(|own| ManagerAddress::new(&node_file.node_id, &own.to_string())));
     }
     let context = &local_manager.context;
     let config = AgentConfig {
@@ -176,27 +162,4 @@ fn start_agent(
         facts: context.facts.clone(),
     };
     Agent::start(config).map_err(MemberError::Agent)
-}
-
-/// Applies newly requested addresses. Addresses that weren't specified stay unchanged.
-fn apply_requested_addresses(
-    config: &DaemonConfig,
-    file: &mut NodeFile,
-    request: &InitRequest,
-) -> Result<(), ClusterError> {
-    let local = local_addresses()?;
-    if request.listen_addr != DEFAULT_LISTEN {
-        let listen = resolve_listen(&request.listen_addr, &local)?;
-        file.listen_addr = listen.to_string();
-        file.listen_asked.clone_from(&request.listen_addr);
-    }
-    if !request.advertise_addr.is_empty() {
-        let listen = resolve_listen(&file.listen_addr, &local)?;
-        let default = config.default_advertise_addr.as_deref();
-        let advertise = resolve_advertise(&request.advertise_addr, default, listen, &local)?;
-        file.advertise_addr = advertise.to_string();
-        file.advertise_local = is_local(&advertise);
-        file.advertise_asked.clone_from(&request.advertise_addr);
-    }
-    Ok(())
 }

@@ -9,13 +9,9 @@ use waxseal_ca::{Checkpoint, IssuerRules, NodeCredentials, Role, TrustBundle, Tr
 use waxseal_cluster::chain_text;
 
 use crate::{
-    address::{
-        host_of,
-        manager::{is_local, manager_addresses},
-    },
     error::MemberError,
     files::{keys::new_raft_keys, node_file::Phase},
-    member::{engine::engine_address, local_manager::LocalManager},
+    member::local_manager::LocalManager,
     unlock::cluster_key::fetch_unlock_key,
 };
 
@@ -29,23 +25,15 @@ impl LocalManager {
         let file = self.context.storage.node_file()?;
         let remotes = file.remotes();
         // 1. Do everything that can fail before writing anything.
-        let listen_asked = match file.listen_asked.as_str() {
-            "" => &file.listen_addr,
-            asked => asked,
-        };
-        let default = self.context.config.default_advertise_addr.as_deref();
-        let addresses = manager_addresses(default, listen_asked, &file.advertise_asked, &remotes)?;
         let unlock = fetch_unlock_key(&remotes, &self.tls, trust, credentials).await?;
         let raft = new_raft_keys()?;
         // 2. Remove the files of an earlier membership.
         self.context.storage.clear_raft_dir()?;
-        // 3. Record the addresses and the pending Raft join. The node remains a worker until the
-        //    key file has Raft keys.
+        // 3. Record the pending Raft join. The node remains a worker until the key file has Raft
+        //    keys.
         self.context.storage.change_node_file(|file| {
             file.phase = Phase::JoiningRaft.into();
             file.manager = true;
-            addresses.record(file);
-            file.advertise_local = is_local(&addresses.advertise);
             file.renewal_due = false;
         })?;
         // 4. Write all keys atomically.
@@ -160,23 +148,15 @@ impl IdentityStore for LocalManager {
         })
     }
 
-    fn save_engine_address(&self, address: IpAddr) -> io::Result<()> {
-        let (context, text) = (&self.context, address.to_string());
-        let mut file = context.storage.node_file().map_err(io::Error::other)?;
-        // Other nodes look for a manager and its engine at the manager's address.
-        if file.manager || host_of(&file.advertise_addr) == text {
-            return Ok(());
-        }
-        let saved = context.storage.change_node_file(|file| {
-            (file.advertise_addr, file.advertise_asked) = (text.clone(), text.clone());
-        });
-        saved.map_err(io::Error::other)?;
-        file.advertise_addr.clone_from(&text);
-        if let (Some(gate), Some(listen)) = (&context.gate, engine_address(&file)) {
-            gate.change_address(listen);
-        }
-        *self.adopted_address.lock() = Some(text);
-        Ok(())
+    fn save_engine_addresses(
+        &self,
+        advertise: IpAddr,
+        data_path: Option<IpAddr>,
+    ) -> BoxFuture<'_, io::Result<()>> {
+        Box::pin(async move {
+            let adopted = self.adopt_addresses(advertise, data_path).await;
+            adopted.map_err(|error| io::Error::other(chain_text(&error)))
+        })
     }
 
     fn save_managers<'a>(

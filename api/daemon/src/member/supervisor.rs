@@ -39,12 +39,20 @@ pub(super) struct Supervisor {
 impl Supervisor {
     pub(super) async fn run(mut self) {
         let mut backoff = Backoff::new(RETRY_DELAY, MAX_RETRY_DELAY);
-        let mut leaderless = 0;
+        let (mut leaderless, mut has_waited) = (0, false);
         loop {
             self.renewed.mark_unchanged();
             let failed = match self.step(&mut leaderless).await {
                 Ok(()) => false,
                 Err(_) if self.local_manager.stopped.is_cancelled() => return,
+                // Don't back off, so that the manager starts as soon as its interface is up.
+                Err(error) if error.awaits_address() => {
+                    if !std::mem::replace(&mut has_waited, true) {
+                        let error = chain_text(&error);
+                        tracing::warn!(%error, "this node's manager is waiting for its address");
+                    }
+                    false
+                }
                 Err(error) => {
                     let error = chain_text(&error);
                     tracing::warn!(%error, "this node's manager is not running; retrying shortly");

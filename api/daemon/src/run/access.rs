@@ -122,7 +122,8 @@ impl ApiCertificate {
     fn hosts(&self, authority: &AccessAuthority) -> Vec<String> {
         let (context, view) = (&self.daemon.context, self.daemon.view());
         let listening = context.config.user_api.iter().map(|(host, _)| host);
-        let own = listening.chain([&view.node_addr, &context.info.name]);
+        let names = [view.address(), context.facts.hostname()];
+        let own = listening.chain(&names);
         let mut hosts = authority.hosts.clone();
         hosts.extend(own.filter_map(|host| canonical_host(host)));
         hosts.sort_unstable();

@@ -269,7 +269,7 @@ impl Details {
             .filter(|node| runs_containers(node) && node.addresses.iter().any(|one| is_in(&one)));
         let peer = |node: &Node| PeerJson {
             name: node.id.chars().take(PEER_NAME_LEN).collect(),
-            ip: address::address(&node.status().addr),
+            ip: address::address(node.engine_address()),
         };
         let usage = || state.subnet_usage(network);
         Details {
@@ -343,7 +343,7 @@ fn task_json(state: &State, network: &Network, task: &Task) -> Option<TaskJson> 
         .find(|attachment| attachment.network().id == network.id)?;
     let host_ip = state
         .node(&task.node_id)
-        .map(|node| node.status().addr.clone());
+        .map(|node| node.engine_address().to_owned());
     Some(TaskJson {
         name: task_name(task),
         endpoint_id: String::new(),

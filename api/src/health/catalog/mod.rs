@@ -73,7 +73,8 @@ pub(super) fn causal_order(code: Code) -> u8 {
     match code {
         // These start on one host.
         ManagerLocked | NodeFailed | NodeRejected | ManagerLeftBehind | SplitCluster | ClockSkew
-        | LowDiskSpace | DiskFilling | SlowDisk | UnlockMethodFailing | ManagerLinkDown => 0,
+        | LowDiskSpace | DiskFilling | SlowDisk | UnlockMethodFailing | ManagerLinkDown
+        | AddressMissing => 0,
         // These take nodes out of the cluster, or break tasks.
         RaftDiskFull | RaftLogProblem | ExternalCaFailing | NodeCaExpiring | NodesAwaitApproval
         | NodeRevoked | NodeInOtherCluster | EngineUnavailable | VersionRejected => 1,
@@ -290,7 +291,14 @@ pub(super) fn entry(code: Code) -> Entry {
         Code::SplitCluster => (Critical, Admin, "manager ls", "The cluster has split",
             "decide which of the two swarms to keep; changes made in the other swarm will be lost"),
         Code::OverlayPortsClosed => (Critical, Host, "", "Overlay network ports are closed",
-            "open TCP port 7946 and UDP ports 7946 and 4789 between all nodes"),
+            "open TCP port 7946 and UDP ports 7946 and 4789 between all nodes; if a node's engine \
+             advertises the wrong address, run waxseal node address --advertise-addr ADDRESS on \
+             that node"),
+        Code::AddressMissing => (Critical, Host, "", "A node is waiting for its address",
+            "bring up that node's interface or VPN, and the node continues automatically; if its \
+             host has moved, run waxseal node address on it with the new address"),
+        Code::AddressNotRequested => (Warning, Host, "", "A node isn't using the requested address",
+            "on that node, run waxseal node address with the address that it should use"),
         Code::IngressNetworkFull => (Critical, Admin, "", "The ingress network is full",
             "remove the ingress network, and create it again with a larger subnet (docker network \
              create --ingress)"),

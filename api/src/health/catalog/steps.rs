@@ -36,6 +36,8 @@ pub enum Situation {
     StateAppearedLate,
     /// The engine is in a swarm that Docker manages.
     InDockerSwarm,
+    /// The host doesn't have an address that this node uses.
+    AddressMissing,
     /// Another host is running as this manager.
     IdentityInUse,
     /// The cluster was re-created without this manager.
@@ -106,6 +108,10 @@ fn for_situation(situation: &Situation) -> Vec<String> {
             "this host's engine is in a swarm that Docker manages; to move that swarm to Waxseal, \
              first run waxseal takeover check on a manager's host",
             "to keep using Docker Swarm instead, stop the Waxseal daemon",
+        ]),
+        Situation::AddressMissing => owned(&[
+            "bring up this host's interface or VPN; the node then continues automatically",
+            "if this host has moved, run waxseal node address with the flags in the warning",
         ]),
         Situation::IdentityInUse => owned(&[
             "to keep the other host, run waxseal swarm leave --force on this one; the other host \

@@ -35,7 +35,8 @@ use crate::{
     },
     services,
     waxseal::{
-        certificates, health, join_tokens, managers, rejoin, renew, root_ca, status, unlock,
+        addresses, certificates, health, join_tokens, managers, rejoin, renew, root_ca, status,
+        unlock,
     },
 };
 
@@ -241,6 +242,7 @@ pub(crate) fn routes() -> Routes {
         .merge(crate::waxseal::findings::routes())
         .merge(root_ca::routes())
         .merge(renew::routes())
+        .merge(addresses::routes())
         .merge(rejoin::routes())
         .merge(unlock::routes())
         .merge(managers::routes())

@@ -24,6 +24,9 @@ objects! {
         /// A Waxseal extension, omitted if the clock offset is unknown.
         #[serde(skip_serializing_if = "Option::is_none")]
         clock: Option<Clock>,
+        /// A Waxseal extension: the IP address that the node advertises, if it reports one.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        advertise_addr: Option<String>,
     }
 
     /// The difference between a node's clock and its manager's.

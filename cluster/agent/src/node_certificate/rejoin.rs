@@ -412,7 +412,7 @@ pub(super) async fn prove(
         unix_seconds,
         signature,
         token: token.to_owned(),
-        hostname: context.facts.hostname.clone(),
+        hostname: context.facts.hostname(),
     };
     let mut reclaim = channel.reclaim();
     let response = call_with_timeout(request, |request| reclaim.reclaim(request)).await;

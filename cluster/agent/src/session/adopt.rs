@@ -62,8 +62,9 @@ async fn adopt(
 ) -> Result<(), Box<dyn Error + Send + Sync>> {
     if engine != context.node_id {
         // Do this first. Otherwise, the gate would move the engine to this node's address.
-        let address = gate.inherit_addresses(engine).await?;
-        context.store.save_engine_address(address)?;
+        let (advertise, data_path) = gate.addresses_of(engine).await?;
+        let store = &context.store;
+        store.save_engine_addresses(advertise, data_path).await?;
     }
     let mut engines = channel.engines();
     let offer = gate.expect_unless_adopted(engine, &context.node_id, context.tls.trust().pem())?;

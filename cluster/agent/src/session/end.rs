@@ -20,7 +20,7 @@ pub(super) enum SessionEnd {
     Chain(#[from] SequenceError),
     #[error("this node needs a certificate from the cluster's new root")]
     MissedRoot,
-    /// The session must restart because the certificate, root, or node description changed.
+    /// The session must restart because the certificate, root, cluster, or description changed.
     #[error("{0}")]
     Renewed(&'static str),
 }

@@ -62,11 +62,16 @@ pub(crate) async fn hold_sessions(
         tried: Vec::new(),
     };
     let mut renewals = session_loop.context.renewals.subscribe();
+    let context = Arc::clone(&session_loop.context);
+    let mut new_clusters = context.local_ca.as_ref().map(|local| local.new_clusters());
     loop {
         renewals.mark_unchanged();
-        let end = match session_loop.session().await {
-            Ok(never) => match never {},
-            Err(end) => end,
+        let end = tokio::select! {
+            biased;
+            Some(()) = async { new_clusters.as_mut()?.changed().await.ok() } => {
+                session_loop.forget_former_cluster().await
+            }
+            Err(end) = session_loop.session() => end,
         };
         session_loop.handle_session_end(&end);
         if !matches!(end, SessionEnd::Renewed(_)) {
@@ -162,10 +167,21 @@ impl SessionLoop {
         }
     }
 
+    /// Forgets the managers of the cluster that this node's manager has left. They may still be
+    /// running, and they would still accept this node.
+    async fn forget_former_cluster(&mut self) -> SessionEnd {
+        let local = self.context.local_ca.iter();
+        let mut managers: Vec<_> = local.flat_map(|local| local.managers()).collect();
+        managers.retain(|manager| manager.node_id == self.context.node_id);
+        self.context.set_managers(managers).await;
+        self.tried.clear();
+        SessionEnd::Renewed("this node's manager started a new cluster")
+    }
+
     /// Returns the delay before the next connection attempt. The delay is short while there are
     /// untried managers, and it grows each time that all managers have failed.
     fn pause(&mut self) -> Duration {
-        let managers = self.context.status.borrow().managers.len();
+        let managers = self.context.manager_addresses().len();
         if !self.tried.is_empty() && self.tried.len() < managers {
             return SessionBackoff::default().next(random());
         }
@@ -262,7 +278,7 @@ impl SessionLoop {
                 .send_modify(|status| status.session = session);
         }
         // Rejoin on a certificate error only after every manager has been tried.
-        let managers = self.context.status.borrow().managers.len();
+        let managers = self.context.manager_addresses().len();
         if end.is_certificate_failure() && failures as usize >= managers {
             self.context.rejoin_needed.notify_one();
         }
@@ -271,10 +287,8 @@ impl SessionLoop {
     /// Returns true if one manager has rejected this node, and `end` only says that a different
     /// manager is unreachable. The rejection is the error that tells the operator what to do.
     fn would_hide_refusal(&self, end: &SessionEnd) -> bool {
-        let status = self.context.status.borrow();
         let is_other_known_manager = |address: &String| {
-            self.tried.last() != Some(address)
-                && status.managers.iter().any(|it| it.address == *address)
+            self.tried.last() != Some(address) && self.context.manager_addresses().contains(address)
         };
         matches!(end, SessionEnd::Unreachable(_) | SessionEnd::Silent)
             && !end.is_refusal()

@@ -48,8 +48,8 @@ pub struct NodeSettings {
 /// Information about this host and daemon.
 #[derive(Clone, Debug)]
 pub struct HostFacts {
-    /// The hostname.
-    pub hostname: String,
+    /// A name to report instead of the hostname, for tests that run several nodes in one process.
+    pub danger_hostname: Option<String>,
     /// The version that the daemon reports.
     pub engine_version: String,
     /// The operator's settings. Changes are sent to the managers.
@@ -80,7 +80,7 @@ impl HostFacts {
         let system = rustix::system::uname();
         let processors = thread::available_parallelism().map_or(1, |count| count.get());
         HostFacts {
-            hostname: system.nodename().to_string_lossy().into_owned(),
+            danger_hostname: None,
             engine_version: engine_version.into(),
             declared,
             limits,
@@ -96,6 +96,14 @@ impl HostFacts {
                 .unwrap_or(0),
             architecture: system.machine().to_string_lossy().into_owned(),
         }
+    }
+
+    /// Returns the current hostname, which can change while the daemon runs.
+    pub fn hostname(&self) -> String {
+        self.danger_hostname.clone().unwrap_or_else(|| {
+            let system = rustix::system::uname();
+            system.nodename().to_string_lossy().into_owned()
+        })
     }
 
     /// Builds the node description. It includes the current issuer and trust bundle, plus the
@@ -118,7 +126,7 @@ impl HostFacts {
         );
         labels.insert(LABEL_VERSION.to_owned(), self.engine_version.clone());
         NodeDescription {
-            hostname: self.hostname.clone(),
+            hostname: self.hostname(),
             platform: Some(Platform {
                 architecture: self.architecture.clone(),
                 os: "linux".to_owned(),
@@ -311,7 +319,7 @@ mod tests {
         };
         let tls = test_tls();
         let merged = facts.describe(&tls, Some(&dockerd), Some(false));
-        assert_eq!(merged.hostname, facts.hostname);
+        assert_eq!(merged.hostname, facts.hostname());
         let resources = merged.resources.unwrap();
         assert_eq!(resources.nano_cpus, facts.nano_cpus);
         assert_eq!(resources.generic, [discrete("gpu", 1), discrete("ssd", 2)]);

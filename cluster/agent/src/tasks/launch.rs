@@ -1,6 +1,7 @@
 //! Translates an assigned task into launch parameters for the executor.
 
 use std::{
+    borrow::Cow,
     collections::{BTreeMap, BTreeSet},
     path::Path,
     sync::Arc,
@@ -42,7 +43,7 @@ pub(crate) enum SpecError {
 
 pub(crate) struct NodeNames<'a> {
     pub(crate) node_id: &'a str,
-    pub(crate) hostname: &'a str,
+    pub(crate) hostname: Cow<'a, str>,
     /// The architecture as reported by the kernel.
     pub(crate) architecture: &'a str,
 }
@@ -51,7 +52,7 @@ impl AgentContext {
     pub(crate) fn node_names(&self) -> NodeNames<'_> {
         NodeNames {
             node_id: &self.node_id,
-            hostname: &self.facts.hostname,
+            hostname: self.facts.hostname().into(),
             architecture: &self.facts.architecture,
         }
     }
@@ -282,7 +283,7 @@ mod tests {
 
     const NODE: NodeNames<'_> = NodeNames {
         node_id: "node",
-        hostname: "here",
+        hostname: std::borrow::Cow::Borrowed("here"),
         architecture: "x86_64",
     };
 

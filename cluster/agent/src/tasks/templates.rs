@@ -71,7 +71,7 @@ impl<'a> Expander<'a> {
             return Ok(());
         }
         let names = TaskNames {
-            node_hostname: self.node.hostname,
+            node_hostname: &self.node.hostname,
             node_architecture: self.node.architecture,
             node_os: "linux",
             ..self.names()
@@ -232,7 +232,7 @@ mod tests {
 
     const NODE: NodeNames<'_> = NodeNames {
         node_id: "node1",
-        hostname: "here",
+        hostname: std::borrow::Cow::Borrowed("here"),
         architecture: "x86_64",
     };
 

@@ -178,8 +178,12 @@ impl IdentityStore for Host {
         unreachable!("the mock manager has no trust history")
     }
 
-    fn save_engine_address(&self, _: std::net::IpAddr) -> io::Result<()> {
-        unreachable!("the tests have no Docker Engine")
+    fn save_engine_addresses(
+        &self,
+        _: std::net::IpAddr,
+        _: Option<std::net::IpAddr>,
+    ) -> BoxFuture<'_, io::Result<()>> {
+        Box::pin(async { Ok(()) })
     }
 
     fn save_managers<'a>(

@@ -230,7 +230,7 @@ async fn send_session_messages(
             from_cluster = ClusterUpdates::default();
         }
         let given = *context.keys_given.lock();
-        let listen = context.wanted.borrow().address();
+        let listen = context.wanted.borrow().addresses().map(|it| it.listen);
         // A new engine tries to open its gossip port only once, when it receives its first keys. Its
         // tasks must wait too, or other engines would never learn about them.
         if given.is_none() && (from_cluster.node.iter()).any(|node| news.awaits_port(node, listen))

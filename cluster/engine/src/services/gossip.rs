@@ -23,6 +23,8 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(7);
 /// Maximum number of concurrent connections. The engine needs only one.
 const MAX_CONNECTIONS: usize = 16;
+/// Interval between checks of other engines. One is reported after it fails two checks in a row.
+const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// The UID that Docker Engine runs as in swarm mode.
 const ROOT: u32 = 0;
 
@@ -38,6 +40,32 @@ pub(crate) async fn introduce_engine(context: Arc<GateContext>) {
             () = listen(Arc::clone(&context)) => {}
             _ = is_behind.wait_for(|is| !*is) => {}
         }
+    }
+}
+
+/// Checks that this host can reach the engines that don't advertise their nodes' addresses. Such an
+/// engine's own manager can reach it even if no other host can. Never returns.
+pub(crate) async fn check_peers(context: Arc<GateContext>) {
+    let mut suspects = Vec::new();
+    loop {
+        sleep(CHECK_INTERVAL).await;
+        let mut failed = Vec::new();
+        let manager = context.manager.borrow().clone();
+        if let Some(manager) = manager.filter(|_| *context.is_behind.borrow())
+            && let Ok(others) = manager.engines().others(OtherEnginesRequest {}).await
+        {
+            for other in others.into_inner().mismatched {
+                if connect_engine(other.engine.parse()).await.is_none() {
+                    failed.push(other);
+                }
+            }
+        }
+        let mut unreachable = failed.clone();
+        unreachable.retain(|other| suspects.contains(other));
+        suspects = failed;
+        context.status.send_if_modified(|status| {
+            std::mem::replace(&mut status.unreachable, unreachable) != status.unreachable
+        });
     }
 }
 

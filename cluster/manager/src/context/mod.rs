@@ -24,6 +24,8 @@ pub(crate) struct Core {
     pub(crate) cluster_id: String,
     /// Address and port advertised to other managers.
     pub(crate) advertise_addr: String,
+    /// The local address that other nodes' traffic arrives at, if that isn't the advertised address.
+    pub(crate) private_addr: Option<std::net::IpAddr>,
     /// Highest feature level that this manager supports.
     pub(crate) feature_level: u32,
     pub(crate) state: Arc<RwLock<State>>,

@@ -1,10 +1,11 @@
 //! Limits the size of a node's self-reported description and makes it safe to print.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, net::IpAddr};
 
 use tonic::Status;
 use waxseal_cluster::objects::{
-    EngineDescription, GenericResource, NodeDescription, generic_resource::Resource,
+    AdvertisedAddresses, EngineDescription, GenericResource, NodeDescription,
+    generic_resource::Resource,
 };
 use waxseal_wire::clean_name;
 
@@ -38,6 +39,18 @@ pub(super) fn sanitize(
     // Check again, because escaping makes the text longer.
     check_size(&description)?;
     Ok(Some(description))
+}
+
+/// Returns the addresses in their canonical form, or `None` if the node's isn't an IP address.
+pub(super) fn sanitize_addresses(reported: &AdvertisedAddresses) -> Option<AdvertisedAddresses> {
+    let clean = |text: &str| {
+        let address = text.parse::<IpAddr>().ok()?.to_canonical();
+        (!address.is_unspecified()).then(|| address.to_string())
+    };
+    let node = clean(&reported.node)?;
+    let engine = clean(&reported.engine).filter(|engine| *engine != node);
+    let engine = engine.unwrap_or_default();
+    Some(AdvertisedAddresses { node, engine })
 }
 
 fn clean_generic(resource: &mut GenericResource) {

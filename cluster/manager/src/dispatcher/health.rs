@@ -44,6 +44,8 @@ impl Sessions {
 
 /// Limits the size of a report, and makes it safe to print.
 pub(crate) fn sanitize_report(report: &mut NodeReport) {
+    // The node's record has these.
+    report.advertised = None;
     report.problems.truncate(MAX_PROBLEMS);
     report.problems.shrink_to_fit();
     for problem in &mut report.problems {

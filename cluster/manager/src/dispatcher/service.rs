@@ -17,15 +17,16 @@ use waxseal_ca::{
     reclaim::{KnownCertificate, ReclaimWait},
 };
 use waxseal_cluster::{
-    Change, awaits_own_engine,
+    Change, RELEASE_0_5_LEVEL, awaits_own_engine,
     objects::{
-        Node, NodeClock, NodeObservation, NodeState, NodeStatus, ObserveNodes, ReportTasks,
-        TaskReport, command::Op,
+        AdvertisedAddresses, Node, NodeClock, NodeObservation, NodeState, NodeStatus, ObserveNodes,
+        ReportTasks, TaskReport, command::Op,
     },
     plan::{PERIOD_SPREAD, heartbeat_period},
     random_id, serial_of,
     trust::admission::{Admission, Blocker, Call},
 };
+use waxseal_net::source_address;
 use waxseal_wire::{
     Peer as Caller,
     assignments::AssignmentTracker,
@@ -101,19 +102,28 @@ impl Dispatcher {
         Ok(())
     }
 
-    /// Returns the address to record for a node, normally the source address of its call. A manager
-    /// calls itself on a local address, so its advertised address is used instead. A copy of that
-    /// manager on another host is still recorded with the other host's address.
+    /// Returns the address to record for a node, normally the source address of its call. The
+    /// leader calls itself on a local address, so it gets its advertised address instead. A copy of
+    /// that manager on another host is still recorded with the other host's address.
     fn shown_address(&self, node_id: &str, caller: SocketAddr) -> IpAddr {
-        let advertised: Option<SocketAddr> = self.core.advertise_addr.parse().ok();
-        match advertised {
-            Some(advertised) if *node_id == self.core.node_id && is_local_address(caller.ip()) => {
-                advertised
-            }
-            _ => caller,
+        let is_own = *node_id == self.core.node_id && is_local_address(caller.ip());
+        match self.core.advertise_addr.parse::<SocketAddr>() {
+            Ok(advertised) if is_own => self.own_source_address().unwrap_or(advertised.ip()),
+            _ => caller.ip(),
         }
-        .ip()
         .to_canonical()
+    }
+
+    /// Returns the address that an earlier leader recorded for this manager, if its calls to the
+    /// other managers still come from there. Peer unlock depends on that address.
+    fn own_source_address(&self) -> Option<IpAddr> {
+        let core = &self.core;
+        let recorded = core.read(|state| state.node(&core.node_id)?.status().addr.parse().ok());
+        let others = core.leader_client.managers().into_iter();
+        others
+            .filter(|member| member.node_id != core.node_id)
+            .filter_map(|member| source_address(member.addr.parse().ok()?))
+            .find(|source| Some(*source) == recorded && !source.is_loopback())
     }
 
     /// Returns the node's reported clock if it changed.
@@ -153,6 +163,22 @@ impl Dispatcher {
             self.observe_later(NodeObservation {
                 node_id: node_id.to_owned(),
                 released_at,
+                ..NodeObservation::default()
+            });
+        }
+    }
+
+    /// Records in the background the addresses that a node advertises, if they have changed.
+    fn record_advertised(&self, node_id: &str, reported: Option<&AdvertisedAddresses>) {
+        let reported = reported.and_then(description::sanitize_addresses);
+        let is_news = self.core.read(|state| {
+            state.feature_level() >= RELEASE_0_5_LEVEL
+                && (state.node(node_id)).is_some_and(|node| node.advertised != reported)
+        });
+        if is_news {
+            self.observe_later(NodeObservation {
+                node_id: node_id.to_owned(),
+                advertised: Some(reported.unwrap_or_default()),
                 ..NodeObservation::default()
             });
         }
@@ -295,6 +321,9 @@ impl dispatcher_server::Dispatcher for Dispatcher {
         self.confirm_keys(&session);
         if request.get_ref().is_released {
             self.confirm_release(&session.node_id);
+        }
+        if let Some(report) = &request.get_ref().report {
+            self.record_advertised(&session.node_id, report.advertised.as_ref());
         }
         let ahead_millis = session.record_health(request, self.core.clock.now());
         Ok(Response::new(HeartbeatResponse {

@@ -20,11 +20,11 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 use waxseal_cluster::{
     Change, ChangeRecord, State,
-    objects::{Node, NodeState},
+    objects::{AdvertisedAddresses, Node, NodeState},
     runs_containers,
 };
 use waxseal_raft::ticks::until_tick;
-use waxseal_wire::{GOSSIP_PORT, connect_engine, introduce};
+use waxseal_wire::{GOSSIP_PORT, MAX_INTRODUCTIONS, connect_engine, introduce};
 
 use crate::context::Core;
 
@@ -36,7 +36,10 @@ const MAX_EXCHANGES: usize = 64;
 /// Forwards gossip from new engines to existing engines.
 pub(crate) struct GossipRelay {
     core: Arc<Core>,
+    /// The manager's advertised address.
     address: IpAddr,
+    /// The address to listen on, which is different behind NAT.
+    local: IpAddr,
 }
 
 /// Listens for gossip whenever the cluster has Docker Engines.
@@ -49,8 +52,9 @@ pub(crate) async fn introduce_engines(
         return;
     };
     let introduction = Arc::new(GossipRelay {
-        core,
         address: advertised.ip().to_canonical(),
+        local: core.private_addr.unwrap_or(advertised.ip().to_canonical()),
+        core,
     });
     stopped
         .run_until_cancelled(introduction.keep(changes))
@@ -62,14 +66,14 @@ impl GossipRelay {
         let mut was_busy = false;
         loop {
             self.wait_until_needed(changes.subscribe()).await;
-            match TcpListener::bind((self.address, GOSSIP_PORT)).await {
+            match TcpListener::bind((self.local, GOSSIP_PORT)).await {
                 Ok(listener) => {
                     was_busy = false;
                     self.serve(listener, changes.subscribe()).await;
                 }
                 Err(error) => {
                     if !was_busy {
-                        tracing::info!(address = %self.address, port = GOSSIP_PORT, %error,
+                        tracing::info!(address = %self.local, port = GOSSIP_PORT, %error,
                             "this manager cannot listen on the gossip port; a Docker Engine that \
                              holds the port introduces engines to each other instead");
                     }
@@ -103,8 +107,8 @@ impl GossipRelay {
                 return false;
             }
             let mut has_engines = false;
-            for address in engines(state) {
-                if address == self.address {
+            for node in engines(state) {
+                if self.is_on_this_host(node) {
                     return false;
                 }
                 has_engines = true;
@@ -114,7 +118,8 @@ impl GossipRelay {
     }
 
     fn is_on_this_host(&self, node: &Node) -> bool {
-        node_address(node) == Some(self.address)
+        node.id == self.core.node_id
+            || connects_from(node).is_some_and(|from| [self.address, self.local].contains(&from))
     }
 
     async fn serve(
@@ -159,7 +164,7 @@ impl GossipRelay {
     }
 
     async fn exchange(&self, newcomer: TcpStream, from: IpAddr) -> io::Result<()> {
-        let others = self.core.read(|state| others(state, from));
+        let others = self.core.read(|state| others_for(state, from));
         let others =
             others.ok_or_else(|| io::Error::other("the caller is not a node in this cluster"))?;
         match connect_engine(others).await {
@@ -186,23 +191,28 @@ async fn engine_added(
     }
 }
 
-/// Returns the addresses of all Docker Engines in the cluster.
-fn engines(state: &State) -> impl Iterator<Item = IpAddr> {
-    let nodes = state.nodes().filter(|node| is_engine(node));
-    nodes.filter_map(|node| node_address(node))
+fn engines(state: &State) -> impl Iterator<Item = &Node> {
+    let nodes = state.nodes().map(|node| &**node);
+    nodes.filter(|node| is_engine(node))
 }
 
 fn is_engine(node: &Node) -> bool {
     node.description.is_some() && runs_containers(node)
 }
 
-/// Returns the addresses of the engines other than `from`, in a different order for each caller.
-/// Returns `None` if there is no engine at `from`.
-pub(crate) fn others(state: &State, from: IpAddr) -> Option<Vec<IpAddr>> {
-    engines(state).find(|address| *address == from)?;
-    let is_live = |node: &Node| node.status().state() == NodeState::Ready;
-    let others = state.nodes().filter(|node| is_engine(node));
-    let others = others.filter_map(|node| Some((node_address(node)?, is_live(node))));
+/// Returns [`others`] for the engine that connects from `from`, or `None` if there is no such engine.
+fn others_for(state: &State, from: IpAddr) -> Option<Vec<IpAddr>> {
+    others(
+        state,
+        engines(state).find(|node| connects_from(node) == Some(from))?,
+    )
+}
+
+/// Returns the addresses of the other nodes' engines, in a different order for each node. Returns
+/// `None` if `own` has no engine.
+pub(crate) fn others(state: &State, own: &Node) -> Option<Vec<IpAddr>> {
+    let from = engine_address(own).filter(|_| is_engine(own))?;
+    let others = engines(state).filter_map(|node| Some((engine_address(node)?, is_live(node))));
     let mut others: Vec<_> = others.filter(|(address, _)| *address != from).collect();
     others.sort_unstable();
     // Start at the next higher address, so that callers don't all contact the same engine.
@@ -215,9 +225,24 @@ pub(crate) fn others(state: &State, from: IpAddr) -> Option<Vec<IpAddr>> {
     Some(others)
 }
 
-pub(crate) fn node_address(node: &Node) -> Option<IpAddr> {
-    let address: IpAddr = node.status().addr.parse().ok()?;
-    Some(address.to_canonical())
+/// Returns the addresses of the other connected engines that don't advertise their nodes' addresses.
+pub(crate) fn mismatched(state: &State, own_id: &str) -> Vec<AdvertisedAddresses> {
+    let others = engines(state).filter(|node| node.id != own_id && is_live(node));
+    let addresses = others.filter_map(|node| node.advertised.as_ref());
+    let mismatched = addresses.filter(|addresses| !addresses.engine.is_empty());
+    mismatched.take(MAX_INTRODUCTIONS).cloned().collect()
+}
+
+fn is_live(node: &Node) -> bool {
+    node.status().state() == NodeState::Ready
+}
+
+pub(crate) fn engine_address(node: &Node) -> Option<IpAddr> {
+    Some(node.engine_address().parse::<IpAddr>().ok()?.to_canonical())
+}
+
+fn connects_from(node: &Node) -> Option<IpAddr> {
+    Some(node.status().addr.parse::<IpAddr>().ok()?.to_canonical())
 }
 
 #[cfg(test)]
@@ -263,12 +288,31 @@ mod tests {
         observe(&mut world, "m1", "10.0.0.1", true);
         observe(&mut world, "w1", "::ffff:10.0.0.2", false);
         let address = |text: &str| text.parse::<IpAddr>().unwrap();
-        let others = |world: &World, from: &str| others(&world.state, address(from));
+        let others = |world: &World, from: &str| others_for(&world.state, address(from));
         assert_eq!(others(&world, "10.0.0.9"), None);
         assert_eq!(others(&world, "10.0.0.1"), None, "a node without engine");
         assert_eq!(others(&world, "10.0.0.2"), Some(vec![]));
         observe(&mut world, "w2", "10.0.0.3", false);
         assert_eq!(others(&world, "10.0.0.2"), Some(vec![address("10.0.0.3")]));
         assert_eq!(others(&world, "10.0.0.3"), Some(vec![address("10.0.0.2")]));
+        // An advertised address says where to reach an engine, but it doesn't admit a caller.
+        let advertised = AdvertisedAddresses {
+            node: "203.0.113.3".into(),
+            engine: "172.31.0.3".into(),
+        };
+        let nodes = vec![NodeObservation {
+            node_id: "w2".into(),
+            advertised: Some(advertised.clone()),
+            ..NodeObservation::default()
+        }];
+        world.run(Op::ObserveNodes(ObserveNodes { nodes }));
+        assert_eq!(
+            others(&world, "10.0.0.2"),
+            Some(vec![address("172.31.0.3")])
+        );
+        assert_eq!(others(&world, "10.0.0.3"), Some(vec![address("10.0.0.2")]));
+        assert_eq!(others(&world, "172.31.0.3"), None);
+        assert_eq!(mismatched(&world.state, "w1"), [advertised]);
+        assert_eq!(mismatched(&world.state, "w2"), []);
     }
 }

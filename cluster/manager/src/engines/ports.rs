@@ -24,7 +24,7 @@ use crate::{context::Core, engines::gossip};
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Names of the Docker Engines whose gossip port is unreachable.
+/// Names and addresses of the Docker Engines whose gossip port is unreachable.
 pub(crate) type ClosedPorts = Arc<Mutex<BTreeSet<String>>>;
 
 /// Reports the nodes that overlay networks can't reach.
@@ -51,10 +51,10 @@ pub(crate) async fn check_engine_ports(
         loop {
             sleep(CHECK_INTERVAL).await;
             let mut failed = BTreeSet::new();
-            for (name, address) in core.read(engines) {
+            for (name, address) in core.read(|state| engines(&core, state)) {
                 let connecting = TcpStream::connect((address, GOSSIP_PORT));
                 if !matches!(timeout(CONNECT_TIMEOUT, connecting).await, Ok(Ok(_))) {
-                    failed.insert(name);
+                    failed.insert(format!("{name} ({address})"));
                 }
             }
             *closed.lock() = failed.intersection(&suspects).cloned().collect();
@@ -65,14 +65,17 @@ pub(crate) async fn check_engine_ports(
 }
 
 /// Returns the names and addresses of connected engines that have received gossip keys.
-fn engines(state: &State) -> Vec<(String, IpAddr)> {
+fn engines(core: &Core, state: &State) -> Vec<(String, IpAddr)> {
     let is_connected = |node: &Node| {
         node.status().state() == NodeState::Ready
             && node.network_keys_seen != 0
             && runs_containers(node)
     };
     let nodes = state.nodes().filter(|node| is_connected(node));
+    // Behind NAT, a host may be unable to reach its own public address.
+    let own = |node: &Node| core.private_addr.filter(|_| node.id == core.node_id);
+    let address = |node: &Node| own(node).or_else(|| gossip::engine_address(node));
     nodes
-        .filter_map(|node| Some((node_name(node).to_owned(), gossip::node_address(node)?)))
+        .filter_map(|node| Some((node_name(node).to_owned(), address(node)?)))
         .collect()
 }

@@ -38,9 +38,10 @@ impl engines_server::Engines for Engines {
         request: Request<OtherEnginesRequest>,
     ) -> Result<Response<OtherEnginesResponse>, Status> {
         let identity = authorize::member(&self.0, &request)?;
-        let others = self.0.read(|state| {
-            let own = state.node(&identity.node_id)?;
-            gossip::others(state, gossip::node_address(own)?)
+        let (others, mismatched) = self.0.read(|state| {
+            let own = state.node(&identity.node_id);
+            let others = own.and_then(|own| gossip::others(state, own));
+            (others, gossip::mismatched(state, &identity.node_id))
         });
         let is_alone = others.as_ref().is_some_and(Vec::is_empty);
         let addresses = others.unwrap_or_default().into_iter();
@@ -48,6 +49,7 @@ impl engines_server::Engines for Engines {
         Ok(Response::new(OtherEnginesResponse {
             addresses: addresses.map(|address| address.to_string()).collect(),
             is_alone,
+            mismatched,
         }))
     }
 

@@ -123,6 +123,7 @@ impl Manager {
             node_id: config.owner.node_id.clone(),
             cluster_id: config.owner.cluster_id.clone(),
             advertise_addr: config.advertise_addr.clone(),
+            private_addr: config.private_addr,
             feature_level: config.feature_level(),
             state,
             leader_client: Arc::new(leader_client),

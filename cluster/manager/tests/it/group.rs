@@ -122,6 +122,7 @@ impl Group {
         ManagerConfig {
             clock,
             advertise_addr: site.addr(),
+            private_addr: None,
             changes: site.changes.clone(),
             ..config
         }

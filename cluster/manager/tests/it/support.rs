@@ -114,6 +114,7 @@ impl World {
             dir: PathBuf::from("/sim"),
             listen: (Ipv4Addr::LOCALHOST, port).into(),
             advertise_addr,
+            private_addr: None,
             tls: self.live(self.root.trust(), credentials),
             clock: self.clock.clone(),
             changes: broadcast::channel(64).0,

@@ -285,7 +285,7 @@ impl HostOverride for SimulatedHost {
     }
 
     fn describe(&self, facts: &mut HostFacts) {
-        facts.hostname.clone_from(&self.name);
+        facts.danger_hostname = Some(self.name.clone());
         "x86_64".clone_into(&mut facts.architecture);
         facts.is_root = true;
         // Delivering identities requires a real mount.

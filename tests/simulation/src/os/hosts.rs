@@ -25,6 +25,7 @@ pub(super) struct HostState {
     pub(super) loses_responses: bool,
     /// The host that receives this host's new connections, whatever their address.
     pub(super) diverted_to: Option<Host>,
+    pub(super) interface: &'static std::ffi::CStr,
     /// The hosts whose connections have reached a listener on this host.
     pub(super) callers: BTreeSet<Host>,
 }
@@ -56,6 +57,11 @@ impl Host {
     /// Changes the last byte of the host's address.
     pub fn renumber(self, last: u8) {
         self.with(|host| host.address = address(last));
+    }
+
+    /// Renames the interface that has the host's address. Its name is `sim0` at first.
+    pub fn rename_interface(self, name: &'static std::ffi::CStr) {
+        self.with(|host| host.interface = name);
     }
 
     /// Returns the difference between this host's wall clock and the true time.
@@ -182,6 +188,7 @@ impl Kernel {
             cut_to: BTreeSet::new(),
             loses_responses: false,
             diverted_to: None,
+            interface: c"sim0",
             callers: BTreeSet::new(),
         });
         Host(last.into())

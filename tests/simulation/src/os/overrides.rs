@@ -243,8 +243,8 @@ overrides! {
         #[repr(C)]
         struct Block([ifaddrs; 2], [sockaddr_in; 2]);
         let block = libc::calloc(1, size_of::<Block>()).cast::<Block>();
-        let own = enter(|kernel| kernel.host().address);
-        for (index, (name, ip)) in [(c"lo", [127, 0, 0, 1].into()), (c"sim0", own)].into_iter().enumerate() {
+        let own = enter(|kernel| (kernel.host().interface, kernel.host().address));
+        for (index, (name, ip)) in [(c"lo", [127, 0, 0, 1].into()), own].into_iter().enumerate() {
             (*block).1[index] = to_c(SocketAddrV4::new(ip, 0)).0;
             (*block).0[index].ifa_addr = (&raw mut (*block).1[index]).cast();
             (*block).0[index].ifa_name = name.as_ptr().cast_mut();

@@ -1,5 +1,6 @@
 //! `waxseal node`.
 
+mod address;
 mod copy_file;
 mod export_values;
 mod import_values;
@@ -58,6 +59,7 @@ pub(crate) enum Command {
     Returns(returns::ListArgs),
     /// Approve a node that is waiting to rejoin (see `waxseal node returns`)
     Approve(returns::ApproveArgs),
+    Address(address::Args),
     Rejoin(rejoin::Args),
     ExportValues(export_values::Args),
     ImportValues(import_values::Args),
@@ -189,6 +191,7 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<(), Failure
         Command::Rm(args) => remove(client, &args).await,
         Command::Ps(args) => ps(client, args).await,
         Command::Renew(args) => renew::run(client, args).await,
+        Command::Address(args) => address::run(client, args).await,
         Command::Rejoin(args) => rejoin::run(client, args).await,
         Command::ExportValues(args) => export_values::run(client, &args).await,
         Command::ImportValues(args) => import_values::run(client, &args).await,
@@ -306,6 +309,7 @@ fn print(node: &Node) -> Result<(), Failure> {
         .add("Manager", manager_text(node))
         .add_all("Manager address", manager.map(|status| &status.addr))
         .add("Address", &node.status.addr)
+        .add_all("Advertised address", &node.advertise_addr)
         .add("Clock", clock_text(node))
         .add("Labels", output::labels(&node.spec.labels))
         .add_all("Waxseal", waxseal)

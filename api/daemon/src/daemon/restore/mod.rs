@@ -24,8 +24,9 @@ use self::{
     trust::Trust,
 };
 use crate::{
+    address::Addresses,
     context::DaemonContext,
-    daemon::init::{Addresses, first_node, start_first},
+    daemon::init::{first_node, start_first},
     error::internal,
     member::Member,
 };
@@ -64,15 +65,14 @@ async fn restore_backup(
     let trust = Trust::after_backup(cluster, keeps_root, now).map_err(internal)?;
     let mut future = Cluster::clone(cluster);
     future.unlock_key = trust.key_record;
-    let (advertise, availability) = (addresses.advertise, Availability::Active);
     let node_id = random_id(getrandom::fill).map_err(internal)?;
     let first = first_node(
         context,
         &future,
         &trust.authority,
         node_id,
-        advertise,
-        availability,
+        &addresses,
+        Availability::Active,
     );
     let first = first.map_err(internal)?;
     // 2. Build the state of the restored cluster.
@@ -80,7 +80,8 @@ async fn restore_backup(
         .nodes()
         .filter(|node| node.role() == NodeRole::Manager);
     let former_managers = former.map(|node| hostname(node).to_owned()).collect();
-    let address = advertise.to_string();
+    let address = first.node.manager_status.as_ref().map(|it| it.addr.clone());
+    let address = address.unwrap_or_default();
     let is_new_address = (state.nodes())
         .filter_map(|node| node.manager_status.as_ref())
         .all(|manager| manager.addr != address);

@@ -18,8 +18,9 @@ use waxseal_takeover::convert;
 
 use super::backup::refused;
 use crate::{
+    address::Addresses,
     context::DaemonContext,
-    daemon::init::{Addresses, first_node, start_first},
+    daemon::init::{first_node, start_first},
     error::internal,
     member::Member,
 };
@@ -42,13 +43,12 @@ pub(super) async fn import(
     let key = cluster.unlock_key.as_ref().filter(|it| !it.key.is_empty());
     let unlock_key = key.map(|record| UnlockKey::from_slice(&record.key));
     let unlock_key = unlock_key.transpose().map_err(internal)?;
-    let (node_id, advertise) = (stock.node_id.clone(), addresses.advertise);
     let first = first_node(
         context,
         &cluster,
         &authority,
-        node_id,
-        advertise,
+        stock.node_id.clone(),
+        &addresses,
         Availability::Active,
     );
     let first = first.map_err(internal)?;
@@ -82,7 +82,6 @@ pub(super) async fn import(
         changes: Vec::new(),
     };
     // 3. Start the manager.
-    context.take_data_path(&stock.data_path_addr)?;
     let (incarnation, start) = (cluster.incarnation, Start::Restore(Box::new(state)));
     let member = start_first(context, &addresses, first, unlock_key, incarnation, start).await?;
     tracing::warn!("imported a Docker swarm, with this node as its only manager");

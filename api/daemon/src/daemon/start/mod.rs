@@ -10,7 +10,7 @@ use waxseal_cluster::chain_text;
 
 use self::restore_from_log::{restore_certificates, restore_node_file};
 use crate::{
-    address::{host_of, manager::restart_addresses},
+    address::host_of,
     daemon::{
         Control, Daemon, LOCKED_TEXT,
         status::{next_steps::StateCopy, view::View},
@@ -144,7 +144,7 @@ impl Daemon {
 
     pub(crate) async fn member_from_files(
         self: &Arc<Daemon>,
-        mut file: NodeFile,
+        file: NodeFile,
         unlock_key: Option<UnlockKey>,
     ) -> Result<Member, MemberError> {
         let now = self.context.clock.now();
@@ -152,7 +152,7 @@ impl Daemon {
         let mut keys = Keys::open(disk, &self.context.storage.root.swarm(), unlock_key)?;
         keys.sync()?;
         if file.is_lost() {
-            file = restore_node_file(&self.context, keys.file()).await?;
+            restore_node_file(&self.context, keys.file()).await?;
         }
         let public = keys.trust(now).and_then(|trust| {
             let credentials = keys.credentials(&trust, now)?;
@@ -164,12 +164,6 @@ impl Daemon {
             }
             public => public?,
         };
-        let default = self.context.config.default_advertise_addr.as_deref();
-        if let Some(addresses) = restart_addresses(default, &file) {
-            tracing::info!(advertise = %addresses.advertise, previous = %file.advertise_addr, "the host's address has changed; the manager will advertise the new address");
-            addresses.record(&mut file);
-            self.context.storage.write_node_file(&file)?;
-        }
         Member::start(LocalManager::new(&self.context, keys, trust, credentials)?).await
     }
 

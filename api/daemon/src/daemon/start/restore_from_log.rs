@@ -3,17 +3,13 @@
 //! The log is authoritative, and the key file decrypts it. The other files are copies for external
 //! tools, for use before the log is open, and for workers, which have no log.
 
-use std::{
-    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
-    sync::Arc,
-};
+use std::{net::SocketAddr, sync::Arc};
 
 use waxseal_autolock::{KeyFile, Owner};
 use waxseal_ca::{LiveTls, NodeCredentials, NodeKey, TrustBundle};
 use waxseal_manager::{FEATURE_LEVEL, LogContent, StartError};
 
 use crate::{
-    address::manager::is_local,
     context::DaemonContext,
     error::MemberError,
     files::{
@@ -93,7 +89,7 @@ pub(crate) async fn restore_certificates(
 pub(crate) async fn restore_node_file(
     context: &DaemonContext,
     keys: &KeyFile,
-) -> Result<NodeFile, MemberError> {
+) -> Result<(), MemberError> {
     let content = read_log(context, keys).await?;
     let content = content.filter(LogContent::is_voter);
     let content = content.ok_or(MemberError::NotInLog)?;
@@ -110,39 +106,20 @@ pub(crate) async fn restore_node_file(
     let own = file.managers.iter().find(|voter| voter.node_id == own_id);
     let advertise = own.and_then(|own| own.addr.parse::<SocketAddr>().ok());
     let advertise = advertise.ok_or(MemberError::NotInLog)?;
-    // The listen address isn't recorded elsewhere, so use the advertised address if it is local.
-    let is_here = advertise.ip().is_loopback() || is_local(&advertise);
-    let any = match advertise {
-        SocketAddr::V4(_) => IpAddr::from(Ipv4Addr::UNSPECIFIED),
-        SocketAddr::V6(_) => IpAddr::from(Ipv6Addr::UNSPECIFIED),
-    };
-    let listen = if is_here {
-        advertise
-    } else {
-        SocketAddr::new(any, advertise.port())
-    };
+    // The listen address isn't recorded elsewhere, and only the advertised address is known to be on
+    // a network that the operator chose. If the host doesn't have it, the manager waits.
     let restored = NodeFile {
         phase: Phase::Member.into(),
         manager: true,
-        listen_asked: listen.to_string(),
-        listen_addr: listen.to_string(),
+        listen_addr: advertise.to_string(),
         advertise_addr: advertise.to_string(),
-        // Assume that a private address was this host's own, not a NAT address, even if the host no
-        // longer has it.
-        advertise_local: is_local(&advertise) || is_private(advertise.ip()),
+        advertise_local: true,
         incarnation: content.incarnation().unwrap_or_default(),
         ..file
     };
     context.storage.write_node_file(&restored)?;
     tracing::warn!("node.pb was missing and has been restored from the Raft log");
-    Ok(restored)
-}
-
-fn is_private(address: IpAddr) -> bool {
-    match address {
-        IpAddr::V4(address) => address.is_private(),
-        IpAddr::V6(address) => address.is_unique_local(),
-    }
+    Ok(())
 }
 
 /// Reads the Raft log. Returns `None` on a worker or if there is no log.

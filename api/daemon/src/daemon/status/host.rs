@@ -18,7 +18,7 @@ pub(crate) fn daemon_info(
     let live = config.live.borrow();
     DaemonInfo {
         id,
-        name: facts.hostname.clone(),
+        name: facts.hostname(),
         data_root: config.data_root.display().to_string(),
         labels: live.labels.clone(),
         generic_resources: live.generic_resources.clone(),

@@ -18,20 +18,21 @@ use waxseal_api::{
 use waxseal_autolock::LocalNodeState;
 use waxseal_cluster::{
     State, hostname,
-    objects::{Node, NodeProblem, NodeReport},
+    objects::{AdvertisedAddresses, Node, NodeProblem, NodeReport},
     plan::PLUGIN_ENGINE_OFFLINE,
     rounded_duration, timestamp,
     trust::{rejoin, unlock_key},
 };
 use waxseal_engine::Gate;
 use waxseal_manager::{Leader, Manager};
+use waxseal_wire::peer_text;
 
 use self::{
     disk_space::{LOW_EXEC_SPACE_BYTES, LOW_SPACE_BYTES},
     next_steps::StateCopy,
     view::{LEFT_BEHIND, LEFT_IN_TAKEOVER, View},
 };
-use crate::{address::host_of, daemon::Daemon, unlock::UnlockMethod};
+use crate::{daemon::Daemon, unlock::UnlockMethod};
 
 const SLOW_KEY_COMMAND: &str = "the unlock key file or command is slow, so its test hasn't \
     finished; run `waxseal status` in 30 seconds to see whether it failed";
@@ -95,6 +96,11 @@ impl Daemon {
                 && self.context.storage.root.has_swarm().unwrap_or(false),
         };
         let mut warnings = self.host_warnings(&unlock_methods, engine.as_ref());
+        warnings.extend(
+            view.local_manager
+                .iter()
+                .flat_map(|it| it.address_warnings()),
+        );
         warnings.extend(expiry::warnings(&view, self.now()));
         warnings.extend(self.manager_warnings(&view, manager.as_deref(), &problems));
         warnings.extend(
@@ -109,15 +115,7 @@ impl Daemon {
             situation: self.situation(&view, &problems),
             state: view.state,
             node_id: view.node_id.clone(),
-            // A manager's address changes when its host's address does.
-            node_addr: manager.as_ref().map_or_else(
-                || {
-                    let local = view.local_manager.as_ref();
-                    let adopted = local.and_then(|manager| manager.adopted_address.lock().clone());
-                    adopted.unwrap_or_else(|| view.node_addr.clone())
-                },
-                |manager| host_of(manager.advertise_addr()),
-            ),
+            node_addr: view.address(),
             control_available: manager.is_some(),
             entering: manager.is_none() && view.is_manager(),
             is_rejected: problems.refusal.is_some() && !view.is_left_behind(),
@@ -148,6 +146,13 @@ impl Daemon {
             LocalNodeState::Pending if view.remotes.is_empty() => Situation::Loading,
             LocalNodeState::Inactive if problems.came_late => Situation::StateAppearedLate,
             LocalNodeState::Inactive if problems.is_in_docker_swarm => Situation::InDockerSwarm,
+            _ if view
+                .local_manager
+                .iter()
+                .any(|it| it.missing_addresses().is_some()) =>
+            {
+                Situation::AddressMissing
+            }
             _ if problems.owned_elsewhere.is_some() => Situation::IdentityInUse,
             _ if view.is_left_in_takeover() => Situation::Takeover,
             _ if view.is_left_behind() => Situation::LeftBehind,
@@ -197,6 +202,7 @@ impl Daemon {
                 .flat_map(|gate| gate.container_problems().borrow().clone())
                 .collect(),
             serves_metrics: has_metrics_address && self.context.metrics_error.lock().is_none(),
+            advertised: (self.view().local_manager.as_ref()).and_then(|it| it.advertised()),
             ..NodeReport::default()
         }
     }
@@ -231,6 +237,9 @@ impl Daemon {
             warnings.extend(coded(WarningCode::EngineUnavailable, &engine.problem));
             let bypassed = authorization_warning(&engine.authorization_plugins);
             warnings.extend(coded(WarningCode::EngineAuthorizationBypassed, bypassed));
+            let gates = self.context.gate.iter();
+            let unreachable = gates.flat_map(|gate| gate.status().borrow().unreachable.clone());
+            warnings.extend(unreachable.map(|other| unreachable_engine(&other)));
         }
         warnings
     }
@@ -361,6 +370,14 @@ impl Daemon {
         });
         ways.chain(shares).collect()
     }
+}
+
+fn unreachable_engine(other: &AdvertisedAddresses) -> Warning {
+    let (node, engine) = (peer_text(&other.node), peer_text(&other.engine));
+    WarningCode::OverlayPortsClosed.warning(format!(
+        "this node can't reach the Docker Engine of the node at {node}, because that engine \
+         advertises {engine}; run `waxseal node address --advertise-addr {node}` on that node"
+    ))
 }
 
 fn host_engine(gate: &Gate) -> HostEngine {

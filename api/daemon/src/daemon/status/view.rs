@@ -25,6 +25,7 @@ pub(crate) struct View {
     pub(crate) error: String,
 
     pub(crate) node_id: String,
+    /// The advertised address of a node that isn't running. See [`View::address`].
     pub(crate) node_addr: String,
     pub(crate) local_manager: Option<Arc<LocalManager>>,
     pub(crate) agent: Option<tokio::sync::watch::Receiver<waxseal_agent::AgentStatus>>,
@@ -40,6 +41,13 @@ pub(crate) struct View {
 impl View {
     pub(crate) fn manager(&self) -> Option<Arc<Manager>> {
         self.local_manager.as_ref()?.manager()
+    }
+
+    /// Returns the advertised address without its port, or an empty string if it's unknown.
+    pub(crate) fn address(&self) -> String {
+        let local = self.local_manager.as_ref();
+        let address = local.and_then(|local| local.addresses.get().advertise());
+        address.map_or_else(|| self.node_addr.clone(), |it| it.ip().to_string())
     }
 
     /// Returns true if this node's agent has a session with a manager.

@@ -125,7 +125,7 @@ pub(super) async fn plan(
     let managers = nodes.iter().filter(|node| node.is_manager());
     let managers = join_all(managers.map(|node| check_manager(node, &local.node_id))).await;
     let mut findings: Vec<_> = managers.into_iter().flatten().collect();
-    if let Err(error) = addresses(&context.config, &stock) {
+    if let Err(error) = addresses(context, &stock) {
         let problem = format!(
             "Waxseal can't use this manager's address: {}",
             chain_text(&*error)
@@ -183,9 +183,9 @@ async fn check_manager(node: &docker::Node, own_id: &str) -> Option<Finding> {
             "this host can't connect to its own address, {}",
             status.addr
         );
-        let fix = "if the address has changed or is behind NAT, add it to this host with `ip \
-                   address add ADDRESS dev lo`. If the advertised port differs from the listening \
-                   port, also forward the port";
+        let fix = "if the address has changed or is behind NAT, forward it on this host with \
+                   `iptables -t nat -A OUTPUT -p tcp -d ADDRESS --dport PORT -j DNAT \
+                   --to-destination PRIVATE_IP:2377`";
         return Some(blocker("port", &object, problem, fix));
     }
     let problem = format!("this host can't connect to {}", status.addr);
@@ -241,9 +241,9 @@ fn check_host(context: &DaemonContext, state: &State, node_id: &str) -> Vec<Find
     };
     let (facts, mut findings) = (&context.facts, Vec::new());
     let object = format!("node {}", engine.hostname);
-    if engine.hostname != facts.hostname {
-        let problem = format!("Waxseal sees the hostname {} instead", facts.hostname);
-        let fix = "restart the Waxseal daemon so that it reads the current hostname";
+    if engine.hostname != facts.hostname() {
+        let problem = format!("Waxseal sees the hostname {} instead", facts.hostname());
+        let fix = "if you just changed the hostname, wait 20 seconds for Docker to report it";
         findings.push(blocker("hostname", &object, problem, fix));
     }
     let cpus = engine.resources().nano_cpus;

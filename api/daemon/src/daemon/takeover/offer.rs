@@ -20,9 +20,9 @@ use waxseal_engine::Gate;
 use waxseal_takeover::{convert, stock::StockState};
 
 use crate::{
-    config::DaemonConfig,
+    address::Addresses,
     context::DaemonContext,
-    daemon::init::{Addresses, first_node, write_first_keys},
+    daemon::init::{first_node, write_first_keys},
     error::AnyError,
     files::node_file::Phase,
 };
@@ -104,9 +104,18 @@ impl Offer {
 }
 
 /// The addresses of a stock manager, which the daemon takes over.
-pub(super) fn addresses(config: &DaemonConfig, stock: &StockState) -> Result<Addresses, AnyError> {
-    let listen = &stock.addresses.listen_addr;
-    Ok(Addresses::resolve(config, listen, &stock.own.addr)?)
+pub(super) fn addresses(
+    context: &DaemonContext,
+    stock: &StockState,
+) -> Result<Addresses, AnyError> {
+    let (engine, host) = (&stock.addresses, context.host(&[])?);
+    let (listen, data_path) = (&engine.listen_addr, &engine.data_path_addr);
+    let mut addresses = Addresses::new(listen, &stock.own.addr, data_path, &host)?;
+    if engine.advertise_addr.is_empty() {
+        // Docker recorded the address that this manager connected from, which NAT may have changed.
+        addresses.keep_private_engine();
+    }
+    Ok(addresses)
 }
 
 /// Writes the files of a manager that has this node ID but hasn't joined the Raft group yet.
@@ -119,13 +128,12 @@ pub(super) fn write_node_files(
 ) -> Result<(), AnyError> {
     let cluster = state.cluster().ok_or("the swarm has no cluster object")?;
     let authority = authority(state, context.clock.now())?;
-    let (id, advertise) = (node_id.to_owned(), addresses.advertise);
     let first = first_node(
         context,
         cluster,
         &authority,
-        id,
-        advertise,
+        node_id.to_owned(),
+        addresses,
         Availability::Active,
     )?;
     context.storage.root.clear_swarm()?;

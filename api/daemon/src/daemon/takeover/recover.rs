@@ -18,6 +18,7 @@ use tokio::{
     time::{Instant, sleep},
 };
 use waxseal_api::{ClusterError, Store};
+use waxseal_api_types::addresses::AddressChange;
 use waxseal_autolock::{LocalNodeState, UnlockKey};
 use waxseal_cluster::{
     chain_text,
@@ -319,7 +320,9 @@ impl Recovery {
         }
         if is_alone {
             if let Control::Member(member) = &mut *self.daemon.control.lock().await {
-                member.force_new_cluster(None).await?;
+                self.daemon
+                    .force_new_cluster(member, &AddressChange::default())
+                    .await?;
             }
             return Ok(Outcome::Pending("the manager has restarted".to_owned()));
         }

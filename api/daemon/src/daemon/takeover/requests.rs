@@ -181,7 +181,7 @@ impl Takeover for DaemonCluster {
                 finished.other_hosts = takeover.unwrap_or_default().stock_managers;
                 finished
                     .other_hosts
-                    .retain(|host| *host != context.facts.hostname);
+                    .retain(|host| *host != context.facts.hostname());
                 self.propose(actor, Op::FinishTakeover(FinishTakeover {}))
                     .await?;
             }

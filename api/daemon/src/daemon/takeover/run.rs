@@ -48,9 +48,9 @@ use crate::{
     error::{AnyError, MemberError},
     files::{
         keys::{Keys, new_raft_keys},
-        node_file::{ManagerAddress, NodeFile, Phase},
+        node_file::{ManagerAddress, Phase},
     },
-    member::{Member, engine::engine_address, local_manager::LocalManager},
+    member::{Member, local_manager::LocalManager},
     storage::NodeStorage,
 };
 
@@ -316,8 +316,7 @@ impl Run {
         let (context, key) = (&self.context, self.activity.key());
         let copy = PendingCopy::new(&context.storage, files.path())?;
         let stock = stock::read(copy.path(), key.as_ref())?;
-        let addresses = addresses(&context.config, &stock)?;
-        self.gate.set_data_path(&stock.addresses.data_path_addr);
+        let addresses = addresses(context, &stock)?;
         let state = unblocked(import(stock, context.clock.now())?.0)?;
         progress.replace_copy(context, copy, Step::Waiting)?;
         let node = state.node(&progress.node_id);
@@ -430,7 +429,7 @@ impl Run {
         }
         self.activity.switching("stopping Docker's managers");
         // 2. Leave this manager as the only one, so that its log has every change.
-        let manager = connect_locally(&self.context.storage.node_file()?, &own, tls).await?;
+        let manager = connect_locally(&self.context, &own, tls).await?;
         for other in &others {
             manager.remove(other).await?;
         }
@@ -606,20 +605,19 @@ pub(super) fn was_demoted(storage: &NodeStorage, files: &StockFiles) -> bool {
 /// Connects to this host's stock manager. If its engine restarted behind the gate, it listens only
 /// on the host's main address, whatever its files say.
 async fn connect_locally(
-    file: &NodeFile,
+    context: &DaemonContext,
     own: &RaftMember,
     tls: &Arc<LiveTls>,
 ) -> Result<StockManager, AnyError> {
+    let file = &context.storage.node_file()?;
     let listen: SocketAddr = file.listen_addr.parse()?;
     let connect = |ip| StockManager::connect(own.clone(), SocketAddr::new(ip, listen.port()), tls);
     if !listen.ip().is_unspecified() {
         return connect(listen.ip()).await;
     }
-    match (
-        connect(Ipv4Addr::LOCALHOST.into()).await,
-        engine_address(file),
-    ) {
-        (Err(_), Some(main)) => connect(main).await,
+    let engine = context.addresses(file, &context.host(&[])?).engine();
+    match (connect(Ipv4Addr::LOCALHOST.into()).await, engine) {
+        (Err(_), Some(engine)) => connect(engine.listen).await,
         (connected, _) => connected,
     }
 }

@@ -35,6 +35,8 @@ const NOT_SIMULATED: &[Code] = &[
     Code::TaskHasInvalidValue,
     // This needs a service that Docker or an earlier release created.
     Code::VariablesMissing,
+    // This needs a second interface, and files from an earlier release.
+    Code::AddressNotRequested,
     // This needs a peer from a later release.
     Code::Unknown,
 ];

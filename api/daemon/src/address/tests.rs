@@ -1,0 +1,379 @@
+use std::{collections::BTreeSet, net::IpAddr};
+
+use proptest::prelude::*;
+use waxseal_api_types::addresses::AddressChange;
+use waxseal_engine::EngineAddresses;
+
+use super::{host::LocalAddress, interfaces::Link, *};
+use crate::files::node_file::NodeFile;
+
+const ANY: &str = "0.0.0.0:2377";
+
+fn ip(text: &str) -> IpAddr {
+    text.parse().unwrap()
+}
+
+/// Returns a host with a loopback interface and these addresses, each written as `INTERFACE=IP`.
+fn host(entries: &str) -> Host {
+    let entry = |text: &str| {
+        let (interface, address) = text.split_once('=').unwrap();
+        LocalAddress {
+            interface: interface.to_owned(),
+            address: ip(address),
+            prefix: if address.contains(':') { 64 } else { 24 },
+            link: match interface {
+                "docker0" => Link::Engine,
+                "old0" => Link::Down,
+                "virbr0" => Link::Inner,
+                name if name.starts_with("eth") => Link::Device,
+                _ => Link::Virtual,
+            },
+        }
+    };
+    let entries = entries.split_whitespace().chain(["lo=127.0.0.1"]);
+    Host {
+        addresses: entries.map(entry).collect(),
+        ..Host::empty()
+    }
+}
+
+fn choose(listen: &str, advertise: &str, host: &Host) -> Result<String, AddressError> {
+    Addresses::new(listen, advertise, "", host).map(|it| it.advertise().unwrap().to_string())
+}
+
+/// Returns the listen and advertised addresses.
+fn in_use(addresses: &Addresses) -> String {
+    let (listen, advertise) = (addresses.listen(), addresses.advertise());
+    format!("{} {}", listen.unwrap(), advertise.unwrap())
+}
+
+/// Returns the engine's listen and advertised addresses.
+fn engine(addresses: &Addresses) -> String {
+    let engine = addresses.engine().unwrap();
+    format!("{} {}", engine.listen, engine.advertise)
+}
+
+fn restart(addresses: &Addresses, host: &Host) -> Addresses {
+    let mut file = NodeFile::joining("cluster", "node");
+    addresses.store(&mut file);
+    let file = NodeFile::parse(&file.to_bytes(), "node.pb".as_ref()).unwrap();
+    Addresses::load(&file, &OlderEngine::default(), host)
+}
+
+fn change(listen: Option<&str>, advertise: Option<&str>) -> AddressChange {
+    AddressChange {
+        listen_addr: listen.map(str::to_owned),
+        advertise_addr: advertise.map(str::to_owned),
+        data_path_addr: None,
+    }
+}
+
+#[test]
+fn anything_but_an_address_or_interface_is_rejected() {
+    let here = host("eth0=10.0.0.1 eth1=10.1.0.1 eth1=10.1.0.2");
+    assert_eq!(choose("", "eth0", &here), Err(AddressError::EmptyListen));
+    for text in ["nonsense", "eth9:1", "1.2.3.4:99999", "[::1", "lo:x"] {
+        let chosen = choose(text, "eth0", &here);
+        assert_eq!(chosen, Err(AddressError::Listen), "{text}");
+    }
+    for text in ["0.0.0.0", "nonsense", "[::]:2377"] {
+        let chosen = choose(ANY, text, &here);
+        assert_eq!(chosen, Err(AddressError::Advertise), "{text}");
+    }
+    let data_path = |text| Addresses::new(ANY, "eth0", text, &here).map(drop);
+    for text in ["0.0.0.0", "::", "10.0.0.1:4789", "eth9", "eth0:1"] {
+        assert_eq!(data_path(text), Err(AddressError::DataPath), "{text}");
+    }
+    assert!(data_path("eth1").is_err());
+    for text in ["10.0.0.1", "fd00::1", "eth0"] {
+        assert_eq!(data_path(text), Ok(()), "{text}");
+    }
+}
+
+#[test]
+fn several_addresses_are_ambiguous() {
+    let two = host("eth0=10.0.0.1 eth1=10.1.0.1");
+    assert_eq!(
+        choose(ANY, "", &two).unwrap_err().to_string(),
+        "could not choose an IP address to advertise since this system has multiple addresses on \
+         different interfaces (10.0.0.1 on eth0 and 10.1.0.1 on eth1)"
+    );
+    assert!(choose(ANY, "eth0", &host("eth0=10.0.0.1 eth0=10.0.0.2")).is_err());
+    assert!(choose(ANY, "", &host("bond0=10.0.0.1 bond1=10.1.0.1")).is_err());
+    for none in ["", "docker0=172.17.0.1"] {
+        assert_eq!(choose(ANY, "", &host(none)), Err(AddressError::None));
+    }
+}
+
+#[test]
+fn a_manager_must_listen_on_a_local_address_that_it_advertises() {
+    let here = host("eth0=10.0.0.1 eth1=10.1.0.1 lo=203.0.113.2");
+    let check = |listen, advertise| {
+        let addresses = Addresses::new(listen, advertise, "", &here).unwrap();
+        addresses.check_listens().map_err(|error| error.to_string())
+    };
+    for listen in ["eth0", "127.0.0.1"] {
+        let error = check(listen, "eth1").unwrap_err();
+        assert!(error.contains("`--listen-addr 10.1.0.1`"), "{error}");
+    }
+    for advertise in ["eth0", "10.0.0.1:7000", "203.0.113.1", "203.0.113.2"] {
+        assert_eq!(check("eth0", advertise), Ok(()), "{advertise}");
+    }
+    assert_eq!(check(ANY, "eth1"), Ok(()));
+}
+
+#[test]
+fn the_only_reachable_address_is_advertised() {
+    for (entries, expected) in [
+        ("eth0=10.0.0.1", "10.0.0.1:2377"),
+        ("eth0=fd00::1 eth0=fe80::1", "[fd00::1]:2377"),
+        // Physical interfaces are preferred over tunnels, and both over interfaces that are down.
+        ("wg0=10.9.0.1 eth0=10.0.0.1", "10.0.0.1:2377"),
+        ("bond0=10.0.0.1 old0=10.1.0.1", "10.0.0.1:2377"),
+        ("virbr0=192.168.122.1 bond0=10.0.0.1", "10.0.0.1:2377"),
+        ("virbr0=192.168.122.1", "192.168.122.1:2377"),
+    ] {
+        let here = host(&format!("docker0=172.17.0.1 {entries}"));
+        assert_eq!(choose(ANY, "", &here).unwrap(), expected, "{entries}");
+    }
+}
+
+#[test]
+fn requests_come_before_defaults_and_routes() {
+    let mut here = host("eth0=10.0.0.9 eth1=10.1.0.9");
+    here.toward_managers = Some(ip("10.1.0.9"));
+    for (listen, advertise, expected) in [
+        (ANY, "", "10.1.0.9:2377"),
+        (ANY, "eth0", "10.0.0.9:2377"),
+        ("10.0.0.9:7000", "", "10.0.0.9:7000"),
+        ("lo:7000", "", "10.1.0.9:7000"),
+        ("[::]:4000", "10.9.9.9:1", "10.9.9.9:1"),
+        ("0.0.0.0:4000", "10.9.9.9:0", "10.9.9.9:4000"),
+    ] {
+        assert_eq!(choose(listen, advertise, &here).unwrap(), expected);
+    }
+    here.default_advertise = Some("eth0".to_owned());
+    assert_eq!(choose(ANY, "", &here).unwrap(), "10.0.0.9:2377");
+    assert_eq!(choose(ANY, "eth1", &here).unwrap(), "10.1.0.9:2377");
+    for (remote, expected) in [
+        ("10.0.0.1", "10.0.0.1:2377"),
+        ("10.0.0.1:1", "10.0.0.1:1"),
+        ("::1", "[::1]:2377"),
+        ("manager", "manager:2377"),
+        ("manager:5", "manager:5"),
+    ] {
+        assert_eq!(with_default_port(remote), expected);
+    }
+}
+
+#[test]
+fn a_change_keeps_what_it_omits() {
+    let old = Addresses::new(ANY, "10.0.0.1", "", &host("eth0=10.0.0.1")).unwrap();
+    let here = host("eth0=10.0.0.2 eth1=10.1.0.1");
+    let old = old.follow(&here);
+    let after = |listen, advertise| in_use(&old.change(&change(listen, advertise), &here).unwrap());
+    assert_eq!(after(None, None), "0.0.0.0:2377 10.0.0.2:2377");
+    assert_eq!(
+        after(Some("eth0:7000"), None),
+        "10.0.0.2:7000 10.0.0.2:7000"
+    );
+    assert_eq!(after(None, Some("eth1")), "0.0.0.0:2377 10.1.0.1:2377");
+    let forwarded = Addresses::new(ANY, "203.0.113.1:2377", "", &here).unwrap();
+    let moved = forwarded.change(&change(Some("0.0.0.0:7000"), None), &here);
+    assert_eq!(in_use(&moved.unwrap()), "0.0.0.0:7000 203.0.113.1:2377");
+}
+
+#[test]
+fn an_engine_behind_nat_listens_privately_and_advertises_the_public_address() {
+    let mut here = host("eth0=10.0.0.1 eth1=10.1.0.1");
+    let unknown = Addresses::new(ANY, "203.0.113.1", "", &here).unwrap();
+    assert_eq!(unknown.engine(), None);
+    assert!(
+        unknown
+            .missing(false, true)
+            .unwrap()
+            .contains("--listen-addr")
+    );
+    let told = Addresses::new("eth1", "203.0.113.1", "", &here).unwrap();
+    assert_eq!(engine(&told), "10.1.0.1 203.0.113.1");
+    here.route = |_| Some(ip("10.0.0.1"));
+    let routed = unknown.follow(&here);
+    assert_eq!(engine(&routed), "10.0.0.1 203.0.113.1");
+    assert_eq!(routed.missing(true, true), None);
+    // The private address follows DHCP, but not a change of routes.
+    let mut later = host("eth0=10.0.0.2 eth1=10.1.0.1");
+    later.route = |_| Some(ip("10.1.0.1"));
+    assert_eq!(engine(&restart(&routed, &later)), "10.0.0.2 203.0.113.1");
+}
+
+#[test]
+fn a_move_to_another_interface_waits_and_names_the_command() {
+    let old = Addresses::new("wg0", "wg0", "wg0", &host("wg0=172.31.0.1")).unwrap();
+    let here = host("eth0=172.31.0.7");
+    let waiting = restart(&old, &here);
+    assert_eq!(in_use(&waiting), in_use(&old));
+    assert_eq!(
+        waiting.missing(true, false).unwrap(),
+        "this node is waiting for 172.31.0.1 on wg0, which its host doesn't have; if the host has \
+         moved, run `waxseal node address --advertise-addr ADDRESS --listen-addr ADDRESS` on it"
+    );
+    let moved = waiting.change(&change(Some("eth0"), Some("eth0")), &here);
+    let moved = moved.unwrap();
+    assert_eq!(moved.missing(true, false), None);
+    assert!(
+        moved
+            .missing(true, true)
+            .unwrap()
+            .contains("--data-path-addr")
+    );
+}
+
+/// Loads what a daemon before 0.5.0 stored. `joined` has the engine's listen and advertised address.
+fn upgrade(file: &NodeFile, joined: Option<(&str, &str)>, here: &str) -> Addresses {
+    let joined = joined.map(|(listen, advertise)| EngineAddresses {
+        listen: ip(listen),
+        advertise: ip(advertise),
+        data_path: None,
+    });
+    let engine = OlderEngine {
+        joined,
+        data_path: String::new(),
+    };
+    let upgraded = Addresses::load(file, &engine, &host(here));
+    assert_eq!(restart(&upgraded, &host(here)), upgraded);
+    upgraded
+}
+
+fn older_worker(advertised: &str, asked: &str) -> NodeFile {
+    NodeFile {
+        listen_addr: ANY.to_owned(),
+        listen_asked: ANY.to_owned(),
+        advertise_addr: advertised.to_owned(),
+        advertise_asked: asked.to_owned(),
+        ..NodeFile::default()
+    }
+}
+
+#[test]
+fn an_older_workers_engine_keeps_its_address_and_follows_dhcp() {
+    let (own, public) = ("10.0.0.2", "203.0.113.1");
+    let here = "eth0=10.0.0.2 eth1=10.1.0.2";
+    for (advertised, asked, engine_advertised, later) in [
+        (own, own, own, "10.0.0.3"),
+        // DHCP had already replaced the address that the worker joined with.
+        ("10.0.0.1", "10.0.0.1", own, "10.0.0.3"),
+        ("10.0.0.1", "", own, "10.0.0.3"),
+        ("10.0.0.1", "eth0", own, "10.0.0.3"),
+        // Behind NAT, only an engine that was taken over advertised the public address.
+        (public, public, own, "10.0.0.3"),
+        (public, public, public, public),
+    ] {
+        let (file, joined) = (
+            older_worker(advertised, asked),
+            Some((own, engine_advertised)),
+        );
+        let upgraded = upgrade(&file, joined, here);
+        assert_eq!(engine(&upgraded), format!("{own} {engine_advertised}"));
+        assert_eq!(upgraded.missing(false, true), None);
+        let (moved, expected) = ("eth0=10.0.0.3 eth1=10.1.0.2", format!("10.0.0.3 {later}"));
+        assert_eq!(engine(&upgraded.follow(&host(moved))), expected);
+        // The address may also change during the reboot that completes the upgrade.
+        assert_eq!(engine(&upgrade(&file, joined, moved)), expected);
+        let fixed = upgraded.change(&change(None, Some(public)), &host("eth0=10.0.0.2"));
+        assert_eq!(engine(&fixed.unwrap()), format!("{own} {public}"));
+    }
+}
+
+#[test]
+fn an_older_manager_keeps_its_addresses() {
+    let manager = |used: &str, asked: &str, advertise_local| NodeFile {
+        manager: true,
+        listen_addr: format!("{used}:2377"),
+        listen_asked: asked.to_owned(),
+        advertise_addr: format!("{used}:2377"),
+        advertise_asked: asked.to_owned(),
+        advertise_local,
+        ..NodeFile::default()
+    };
+    let (vpn, public) = ("172.31.0.1", "192.0.2.1");
+    let late = upgrade(&manager(vpn, vpn, true), None, "eth0=192.0.2.1");
+    assert_eq!(in_use(&late), "172.31.0.1:2377 172.31.0.1:2377");
+    assert!(late.missing(true, false).is_some());
+    // The older daemon had already moved to the public address.
+    let both = "eth0=192.0.2.1 wg0=172.31.0.1";
+    let moved = upgrade(&manager(public, vpn, true), None, both);
+    assert_eq!(in_use(&moved), "192.0.2.1:2377 192.0.2.1:2377");
+    let warning = moved.displaced(&host(both)).unwrap();
+    assert!(warning.contains("--advertise-addr 172.31.0.1 --listen-addr 172.31.0.1"));
+    assert_eq!(late.follow(&host(both)).displaced(&host(both)), None);
+    let behind_nat = NodeFile {
+        listen_addr: ANY.to_owned(),
+        ..manager("203.0.113.1", "203.0.113.1", false)
+    };
+    let upgraded = upgrade(&behind_nat, Some((public, public)), both);
+    assert_eq!(in_use(&upgraded), "0.0.0.0:2377 203.0.113.1:2377");
+    assert_eq!(engine(&upgraded), "192.0.2.1 192.0.2.1");
+}
+
+/// The addresses that a random host can have. The node starts with the first one.
+const POOL: [&str; 9] = [
+    "wg0=172.31.0.1",
+    "wg0=172.31.0.2",
+    "wg0=172.31.0.3",
+    "wg0=fd00::1",
+    "wg0=169.254.0.1",
+    "eth0=192.0.2.1",
+    "eth0=192.0.2.2",
+    "eth0=172.31.0.4",
+    "docker0=172.17.0.1",
+];
+
+fn pool_host(has: &BTreeSet<usize>) -> Host {
+    let entries: Vec<_> = has.iter().map(|index| POOL[*index]).collect();
+    host(&entries.join(" "))
+}
+
+proptest! {
+    /// Compares the choice with a model that knows only the first three entries of the pool, which
+    /// are the usable addresses on the chosen network.
+    #[test]
+    fn a_node_stays_on_the_network_that_the_operator_chose(
+        asked in prop::sample::select(&["172.31.0.1", "wg0", ""][..]),
+        steps in prop::collection::vec(
+            (prop::collection::btree_set(0..POOL.len(), 0..5), any::<bool>()),
+            1..12,
+        ),
+    ) {
+        let first = host("wg0=172.31.0.1 eth0=192.0.2.1");
+        let mut node = Addresses::new("172.31.0.1", asked, "wg0", &first).unwrap();
+        let mut behind_nat = Addresses::new(ANY, "203.0.113.1", "", &first).unwrap();
+        let (mut current, mut beside) = (0, BTreeSet::new());
+        for (has, restarts) in steps {
+            let usable: BTreeSet<_> = has.iter().copied().filter(|index| *index < 3).collect();
+            let new: Vec<_> = usable.difference(&beside).copied().collect();
+            if usable.contains(&0) {
+                current = 0;
+            } else if !usable.contains(&current) && new.len() == 1 {
+                current = new[0];
+            }
+            let is_present = usable.contains(&current);
+            if is_present {
+                beside = usable.into_iter().filter(|index| *index != current).collect();
+            }
+            let here = pool_host(&has);
+            node = if restarts { restart(&node, &here) } else { node.follow(&here) };
+            let expected = ip(POOL[current].split_once('=').unwrap().1);
+            prop_assert_eq!(in_use(&node), format!("{expected}:2377 {expected}:2377"));
+            prop_assert_eq!(node.engine(), Some(EngineAddresses {
+                listen: expected,
+                advertise: expected,
+                data_path: Some(expected),
+            }));
+            prop_assert_eq!(node.missing(true, true).is_none(), is_present);
+            prop_assert_eq!(&node.follow(&here), &node);
+            behind_nat = restart(&behind_nat, &here);
+            prop_assert_eq!(in_use(&behind_nat), "0.0.0.0:2377 203.0.113.1:2377");
+            prop_assert_eq!(behind_nat.missing(true, false), None);
+        }
+    }
+}

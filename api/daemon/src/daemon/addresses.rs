@@ -1,0 +1,261 @@
+//! Shows and changes this node's addresses: `waxseal node address` and `--force-new-cluster`.
+
+use std::{io, net::SocketAddr, sync::Arc, time::Duration};
+
+use tokio::time::{Instant, sleep};
+use waxseal_api::{ClusterError, InitRequest};
+use waxseal_api_types::addresses::{AddressChange, AddressRequest, NodeAddresses};
+use waxseal_cluster::chain_text;
+use waxseal_manager::Leader;
+
+use crate::{
+    address::{Addresses, Host},
+    daemon::{Control, Daemon, status::view::View},
+    error::internal,
+    member::{Member, local_manager::LocalManager},
+};
+
+/// The listen address that the Docker CLI sends if the operator doesn't specify one.
+const DEFAULT_LISTEN: &str = "0.0.0.0:2377";
+/// How long the leader gets to record a manager's new address, which may include an election.
+const RECORD_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long the engine gets to stop its containers and join again.
+const ENGINE_TIMEOUT: Duration = Duration::from_secs(45);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+const NO_LEADER: &str = "there is no leader to record the new address yet; if the other managers \
+    don't find this one, run `waxseal manager peer HOST:PORT` on them";
+const ONLY_MANAGER: &str = "this is the only manager; if a node can no longer reach it at its \
+    previous address, run `waxseal manager peer HOST:PORT` on that node";
+const EXTERNAL: &str = "this host doesn't have the advertised address, so your network must \
+    forward that address to this host";
+const LOCKED: &str = "this manager is locked, so it uses the new addresses once you unlock it";
+const ENGINE_OFFLINE: &str = "this host's Docker Engine uses the new addresses once it connects";
+
+impl Daemon {
+    /// Returns this node's addresses, whether or not the node is running.
+    pub(crate) fn addresses(&self) -> Result<NodeAddresses, ClusterError> {
+        let (addresses, _) = self.current_addresses()?;
+        Ok(addresses.describe(self.context.gate.is_some()))
+    }
+
+    /// Changes this node's addresses, and waits until its manager and engine use them.
+    pub(crate) async fn change_addresses(
+        self: &Arc<Daemon>,
+        request: AddressRequest,
+    ) -> Result<NodeAddresses, ClusterError> {
+        // 1. Check everything that can be checked without changing anything.
+        let mut control = self.control.lock().await;
+        let gate = self.context.gate.as_deref();
+        let is_moving = gate.is_some_and(|gate| gate.is_engine_moving());
+        if is_moving || matches!(*control, Control::Joining { .. }) {
+            let text = "this node can't change its addresses during a join or a takeover";
+            return Err(ClusterError::Unavailable(text.to_owned()));
+        }
+        let local = self.view().local_manager.clone();
+        let _changing = match &local {
+            Some(local) => Some(local.addresses.changing.lock().await),
+            None => None,
+        };
+        let (old, host) = self.current_addresses()?;
+        let new = self.plan_addresses(&old, &request.change, &host)?;
+        let mut shown = new.describe(gate.is_some());
+        let moved_engine = gate.zip(new.engine()).filter(|(gate, addresses)| {
+            gate.status().borrow().connected && gate.uses_other_addresses(addresses)
+        });
+        shown.restarts_containers =
+            local.is_some() && moved_engine.is_some_and(|(gate, _)| gate.may_have_tasks());
+        if new.is_external() && new.advertise() != old.advertise() {
+            shown.notes.push(EXTERNAL.to_owned());
+        }
+        if request.dry_run {
+            return Ok(shown);
+        }
+        if shown.restarts_containers && !request.restart_containers {
+            let text = "this change would restart the node's service containers";
+            return Err(ClusterError::InvalidArgument(text.to_owned())
+                .hint("nothing was changed; run the command again to confirm"));
+        }
+        // 2. A node that isn't running reads its addresses when it starts.
+        let Some(local) = &local else {
+            let storage = &self.context.storage;
+            (storage.change_node_file(|file| new.store(file))).map_err(internal)?;
+            if matches!(*control, Control::Locked { .. }) {
+                let node_addr = new.advertise().map(|it| it.ip().to_string());
+                self.set_view(View {
+                    node_addr: node_addr.unwrap_or_default(),
+                    ..self.view().as_ref().clone()
+                });
+                shown.notes.push(LOCKED.to_owned());
+                return Ok(shown);
+            }
+            self.restart_from_files(&mut control).await;
+            let failure = matches!(*control, Control::Error).then(|| self.view().error.clone());
+            let failure = failure.map(|it| format!("this node still fails to start: {it}"));
+            shown.notes.extend(failure);
+            return Ok(shown);
+        };
+        // 3. Move the manager first, because that can fail and be undone.
+        let note = move_manager(local, old, new, &host).await?;
+        shown.notes.extend(note.map(str::to_owned));
+        local.move_engine(moved_engine.is_some());
+        if let Some((gate, addresses)) = moved_engine {
+            let has_joined = || {
+                let status = gate.status().borrow().clone();
+                status.advertised.is_some() && !gate.uses_other_addresses(&addresses)
+            };
+            if !wait_until(ENGINE_TIMEOUT, has_joined).await {
+                let text = "the addresses have changed, but this host's Docker Engine hasn't \
+                            joined again yet";
+                return Err(ClusterError::Unavailable(text.to_owned())
+                    .hint("the daemon keeps trying; run `waxseal status` to check"));
+            }
+        } else if gate.is_some_and(|gate| !gate.status().borrow().connected) {
+            shown.notes.push(ENGINE_OFFLINE.to_owned());
+        }
+        Ok(shown)
+    }
+
+    /// Makes this the only manager, and changes its addresses.
+    pub(super) async fn force_new_cluster(
+        &self,
+        member: &mut Member,
+        change: &AddressChange,
+    ) -> Result<String, ClusterError> {
+        let local = Arc::clone(&member.local_manager);
+        let _changing = local.addresses.changing.lock().await;
+        let (old, host) = self.current_addresses()?;
+        let new = self.plan_addresses(&old, change, &host)?;
+        member.force_new_cluster(new, &host).await
+    }
+
+    fn current_addresses(&self) -> Result<(Addresses, Host), ClusterError> {
+        if let Some(local) = &self.view().local_manager {
+            return Ok((local.addresses.get(), local.host()?));
+        }
+        let file = self.member_file()?.filter(|file| !file.is_lost());
+        let file = file.ok_or(ClusterError::NotInSwarm)?;
+        let host = self.context.host(&file.other_managers())?;
+        Ok((self.context.addresses(&file, &host), host))
+    }
+
+    /// Returns the addresses after `change`, or an error if this node couldn't use them.
+    fn plan_addresses(
+        &self,
+        old: &Addresses,
+        change: &AddressChange,
+        host: &Host,
+    ) -> Result<Addresses, ClusterError> {
+        let context = &self.context;
+        context.check_data_path(change.data_path_addr.as_deref().unwrap_or_default())?;
+        let new = old.change(change, host)?;
+        let is_manager = context.storage.node_file().map_err(internal)?.manager;
+        if is_manager && (change.listen_addr.is_some() || change.advertise_addr.is_some()) {
+            new.check_listens()?;
+        }
+        if is_manager || change.listen_addr.is_some() {
+            // A worker doesn't open the port, and a running manager may have it already.
+            let held = self.view().manager().and_then(|manager| manager.address());
+            let address = new.listen().ok_or_else(|| {
+                ClusterError::InvalidArgument("the listen interface has no address".to_owned())
+                    .hint("choose another address with --listen-addr")
+            })?;
+            let is_held = held.is_some_and(|held| held.port() == address.port());
+            let port = if is_manager && !is_held {
+                address.port()
+            } else {
+                0
+            };
+            let listening = waxseal_wire::listen(SocketAddr::new(address.ip(), port));
+            listening.map_err(|error| cannot_listen(address, &error))?;
+        }
+        Ok(new)
+    }
+}
+
+/// Returns the addresses that a request for a forced cluster changes.
+pub(super) fn forced_change(request: &InitRequest) -> AddressChange {
+    let given = |text: &String, default| Some(text.clone()).filter(|text| text != default);
+    AddressChange {
+        listen_addr: given(&request.listen_addr, DEFAULT_LISTEN),
+        advertise_addr: given(&request.advertise_addr, ""),
+        data_path_addr: given(&request.data_path_addr, ""),
+    }
+}
+
+fn cannot_listen(address: SocketAddr, error: &io::Error) -> ClusterError {
+    ClusterError::InvalidArgument(format!(
+        "cannot listen on {address}: {error}; nothing was changed, so choose another address with \
+         --listen-addr"
+    ))
+}
+
+/// Saves the new addresses, and restarts this node's manager if it has one. If the manager had a
+/// leader but can't reach one from its new address, the old addresses are restored, so that a
+/// mistake doesn't cost the quorum. Returns any advice for the operator.
+async fn move_manager(
+    local: &LocalManager,
+    old: Addresses,
+    new: Addresses,
+    host: &Host,
+) -> Result<Option<&'static str>, ClusterError> {
+    let has_leader =
+        || (local.manager()).is_some_and(|it| *it.raft.leader().borrow() != Leader::None);
+    let (had_leader, was_running) = (has_leader(), local.manager().is_some());
+    let advertise = new.advertise().map(|it| it.to_string()).unwrap_or_default();
+    let (has_moved, is_new_address) = (
+        new.manager() != old.manager(),
+        new.advertise() != old.advertise(),
+    );
+    local.save_addresses(new, host).map_err(internal)?;
+    if !local.is_manager() || !has_moved {
+        return Ok(None);
+    }
+    let is_recorded = || {
+        let members = local
+            .manager_and_id()
+            .map(|(it, id)| (it.raft.members(), id));
+        let is_listed = members.is_some_and(|(members, id)| {
+            members
+                .iter()
+                .any(|it| it.node_id == id && it.addr == advertise)
+        });
+        is_listed && has_leader()
+    };
+    let failure = match local.move_manager().await {
+        Err(error) => chain_text(&error),
+        Ok(()) if !was_running => {
+            // The supervisor starts the manager, which may have to join the Raft group first.
+            wait_until(RECORD_TIMEOUT, || local.manager().is_some()).await;
+            return Ok(Some(advice(local).unwrap_or(NO_LEADER)));
+        }
+        Ok(()) if !had_leader => return Ok(Some(NO_LEADER)),
+        Ok(()) if wait_until(RECORD_TIMEOUT, is_recorded).await => {
+            return Ok(advice(local).filter(|_| is_new_address));
+        }
+        Ok(()) => format!("the other managers can't reach this manager at {advertise}"),
+    };
+    local.save_addresses(old, host).map_err(internal)?;
+    local.move_manager().await?;
+    local.start().await?;
+    Err(ClusterError::InvalidArgument(format!(
+        "{failure}, so it went back to its previous addresses"
+    ))
+    .hint("check the addresses and the firewall, and try again"))
+}
+
+fn advice(local: &LocalManager) -> Option<&'static str> {
+    (local.manager()?.raft.members().len() == 1).then_some(ONLY_MANAGER)
+}
+
+/// Returns false if `is_done` isn't true within `timeout`.
+async fn wait_until(timeout: Duration, is_done: impl Fn() -> bool) -> bool {
+    let deadline = Instant::now() + timeout;
+    while !is_done() {
+        if Instant::now() >= deadline {
+            return false;
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+    true
+}
