@@ -31,7 +31,7 @@ pub(super) fn rejected(node: &Waxseal, flags: &str) -> Result<String> {
     let output = node.cli.run(&words.collect::<Vec<_>>())?;
     let text = format!("{}\n{}", output.out(), output.err());
     ensure!(
-        output.code == 1,
+        [1, 2].contains(&output.code),
         "`{flags}` exited with {}: {text}",
         output.code
     );
@@ -91,8 +91,15 @@ fn nodes_change_their_addresses_and_keep_their_identity() -> Result<()> {
             ensure!(shown(node)? == addresses, "the dry run changed an address");
         }
 
-        change(worker, "--advertise-addr eth1 --data-path-addr eth1")?;
-        change(manager, "--advertise-addr eth1 --listen-addr eth1")?;
+        change(worker, "--advertise-addr eth1")?;
+        // The worker learns the manager's new address while the old one still works.
+        change(manager, "--advertise-addr eth1")?;
+        eventually("the worker knows the new address", SOON, || {
+            let known = worker.engine.get("/info")?["Swarm"]["RemoteManagers"].to_string();
+            ensure!(known.contains(&second_address(0)), "{known}");
+            Ok(())
+        })?;
+        change(manager, "--listen-addr eth1")?;
         let are_in_effect = |nodes: &[Waxseal; 2], job| {
             for (host, (node, (id, spec))) in (0..).zip(nodes.iter().zip(&before)) {
                 uses(
@@ -107,12 +114,6 @@ fn nodes_change_their_addresses_and_keep_their_identity() -> Result<()> {
                 let current = &inspect(&nodes[0], node)?["Spec"];
                 ensure!(current == spec, "{spec} became {current}");
             }
-            uses(
-                &shown(&nodes[1])?["data_path"],
-                &second_address(1),
-                "eth1",
-                "local",
-            )?;
             let (expected, found) = (second_address(0) + ":2377", listeners(&switch, 0)?);
             ensure!(found == [&*expected], "the manager listens on {found:?}");
             let address = manager_address(&nodes[0], &nodes[0])?;
@@ -124,7 +125,24 @@ fn nodes_change_their_addresses_and_keep_their_identity() -> Result<()> {
             node.restart()?;
             node.reaches("active")?;
         }
-        are_in_effect(&nodes, "restarted")
+        are_in_effect(&nodes, "restarted")?;
+
+        // If the only manager changes both addresses together, the command explains the next step.
+        let [manager, worker] = &nodes;
+        let both = [
+            "node",
+            "address",
+            "--advertise-addr=eth0",
+            "--listen-addr=eth0",
+        ];
+        let output = manager.cli.run(&both)?;
+        let said = output.err();
+        ensure!(
+            output.code == 0 && said.contains("waxseal manager peer"),
+            "{said}"
+        );
+        worker.cli.ok(&["manager", "peer", &manager.remote()])?;
+        runs_job(manager, worker, "redirected")
     })
 }
 

@@ -171,13 +171,23 @@ fn a_change_that_restarts_containers_needs_confirmation() -> Result<()> {
         ensure!(cluster.pids()? == before, "a container restarted");
         cluster.addresses_are_kept()?;
 
-        for (host, node) in (0..).zip(nodes) {
-            let address = second_address(host);
-            change(node, "--advertise-addr eth1 --yes")?;
-            uses(&shown(node)?["engine"], &address, "eth1", "local")?;
-            block_overlay_on_eth0(&cluster.swarm.switch, host)?;
-            cluster.members[usize::from(host)].address = address;
-        }
+        // Either flag moves a node's overlay traffic to the second network.
+        change(&nodes[0], "--advertise-addr eth1 --yes")?;
+        uses(
+            &shown(&nodes[0])?["engine"],
+            &second_address(0),
+            "eth1",
+            "local",
+        )?;
+        change(&nodes[1], "--data-path-addr eth1 --yes")?;
+        uses(
+            &shown(&nodes[1])?["data_path"],
+            &second_address(1),
+            "eth1",
+            "local",
+        )?;
+        (0..2).try_for_each(|host| block_overlay_on_eth0(&cluster.swarm.switch, host))?;
+        cluster.members[0].address = second_address(0);
         cluster.addresses_are_kept()?;
         cluster.overlay_works()?;
         cluster.doctor_finds_only(&[])

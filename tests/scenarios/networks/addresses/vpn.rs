@@ -1,4 +1,4 @@
-//! Tests hosts whose VPN comes up after the daemon and the engine. Nobody runs a command to recover.
+//! Tests hosts whose VPN comes up after the daemon and the engine. They must recover unattended.
 
 use std::time::Duration;
 
