@@ -83,6 +83,8 @@ pub enum WarningCode {
     SplitCluster,
     /// A Docker Engine can't be reached on the ports that overlay networks need.
     OverlayPortsClosed,
+    /// A node's container traffic leaves from an address that the node doesn't advertise.
+    OverlaySourceDiffers,
     /// A node's host doesn't have an address that the node uses.
     AddressMissing,
     /// An earlier version moved a node away from the address that the operator asked for.
@@ -329,6 +331,7 @@ mod tests {
         (WarningCode::RaftLogProblem, "raft_log_problem"),
         (WarningCode::SplitCluster, "split_cluster"),
         (WarningCode::OverlayPortsClosed, "overlay_ports_closed"),
+        (WarningCode::OverlaySourceDiffers, "overlay_source_differs"),
         (WarningCode::AddressMissing, "address_missing"),
         (WarningCode::AddressNotRequested, "address_not_requested"),
         (WarningCode::IngressNetworkFull, "ingress_network_full"),

@@ -61,7 +61,7 @@ impl Gate {
 }
 
 impl GateRecord {
-    fn addresses(&self) -> Option<EngineAddresses> {
+    pub(crate) fn addresses(&self) -> Option<EngineAddresses> {
         let listen = self.engine_address.parse().ok()?;
         Some(EngineAddresses {
             listen,

@@ -163,6 +163,8 @@ pub struct EngineStatus {
     pub advertised: Option<IpAddr>,
     /// The engines that don't advertise their nodes' addresses, and that this host can't reach.
     pub unreachable: Vec<AdvertisedAddresses>,
+    /// The address that container traffic leaves from, if other hosts expect a different one.
+    pub other_source: Option<IpAddr>,
 }
 
 impl GateContext {

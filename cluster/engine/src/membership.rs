@@ -25,8 +25,8 @@ const INTERVAL: Duration = Duration::from_secs(30);
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// Time for an engine to update the state that it reports after it has connected.
 const SETTLE_DELAY: Duration = Duration::from_millis(500);
-/// The first major engine version that supports overlay networks between IPv6 addresses.
-const OVERLAY_OVER_IPV6: u32 = 29;
+/// The first major engine version that is known to support overlay networks between IPv6 addresses.
+const OVERLAY_OVER_IPV6: u32 = 26;
 
 #[derive(Debug, PartialEq, Eq)]
 enum Step {
@@ -301,6 +301,7 @@ impl GateContext {
             record.public_address.clear();
         });
         self.set_advertised(None);
+        self.status.send_modify(|status| status.other_source = None);
         *self.keys_given.lock() = None;
         self.statuses.clear();
         self.cluster.send_replace(ClusterUpdates::default());
@@ -391,8 +392,8 @@ mod tests {
     fn old_engines_connect_hosts_over_ipv4_only() {
         let (old, new) = (IpAddr::from([192, 0, 2, 1]), "2001:db8::1".parse().unwrap());
         let limit = version_limitation("20.10.24+dfsg1", new).unwrap();
-        assert!(limit.contains("Docker Engine 29 or later"), "{limit}");
-        for (version, address) in [("20.10.24", old), ("29.0.0", new), ("dev", new)] {
+        assert!(limit.contains("Docker Engine 26 or later"), "{limit}");
+        for (version, address) in [("20.10.24", old), ("26.1.5", new), ("dev", new)] {
             assert_eq!(
                 version_limitation(version, address),
                 None,

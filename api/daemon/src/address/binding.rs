@@ -100,8 +100,13 @@ impl Binding {
     }
 
     /// Returns true for a public address that was added to the loopback interface. Hosts behind NAT
-    /// do that to reach themselves, so other hosts' traffic may arrive at a different address.
-    pub(super) fn is_alias(&self) -> bool {
+    /// do that to reach themselves.
+    fn is_alias(&self) -> bool {
         !self.address.is_loopback() && self.interface().is_some_and(|it| it.name == "lo")
+    }
+
+    /// Returns true if other hosts' traffic for this address may arrive at a different one.
+    pub(super) fn may_be_translated(&self) -> bool {
+        self.place == Place::External || self.is_alias()
     }
 }

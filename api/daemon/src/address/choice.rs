@@ -1,6 +1,6 @@
 //! Decides a node's addresses from what the operator asked for, the last result, and the host.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use waxseal_api_types::addresses::AddressChange;
 use waxseal_engine::EngineAddresses;
@@ -11,6 +11,10 @@ use super::{
     host::Host,
     text::{DEFAULT_PORT, split},
 };
+
+/// Documentation addresses, which only a default route covers.
+const ANY_V4: IpAddr = IpAddr::V4(Ipv4Addr::new(198, 51, 100, 1));
+const ANY_V6: IpAddr = IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1));
 
 /// A node's addresses, which are the same for workers and managers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -82,7 +86,8 @@ impl Addresses {
     }
 
     /// Applies an operator's request. The addresses that it omits stay the same, except that an
-    /// advertised address or port that the operator never chose follows the listen address.
+    /// advertised address that the operator never chose follows the listen address. So does the
+    /// advertised port, unless a router forwards it.
     pub(crate) fn change(
         &self,
         change: &AddressChange,
@@ -94,7 +99,8 @@ impl Addresses {
             new.choose_listen(host)?;
             new.private = None;
             let asked_port = split(&new.advertise.requested).and_then(|(_, port)| port);
-            if asked_port.is_none() && new.advertise.port == self.listen.port {
+            let is_forwarded = asked_port.is_some() && self.is_external();
+            if !is_forwarded && new.advertise.port == self.listen.port {
                 new.advertise.port = new.listen.port;
             }
             if new.advertise.requested.is_empty() && new.listen.specific().is_some() {
@@ -102,8 +108,14 @@ impl Addresses {
             }
         }
         if let Some(text) = &change.advertise_addr {
+            let port = new.advertise.port;
             new.advertise.request(text);
             new.choose_advertise(host)?;
+            let has_port = split(text).is_some_and(|(_, port)| port.is_some());
+            if !has_port && self.is_external() && new.advertise.ip() == self.advertise.ip() {
+                // The router still forwards the same port.
+                new.advertise.port = port;
+            }
             new.engine_advertises_private = false;
             if new.advertise.ip() != self.advertise.ip() || new.is_private_lost() {
                 new.private = None;
@@ -134,10 +146,15 @@ impl Addresses {
         if new.data_path.binding.is_none() {
             let _ = new.choose_data_path(host);
         }
-        match &new.advertise.binding {
-            Some(advertise) if advertise.place == Place::External => {
+        match &mut new.advertise.binding {
+            Some(advertise) if advertise.may_be_translated() => {
+                if advertise.is_lost() {
+                    // NAT still forwards an address that was removed from the loopback interface.
+                    advertise.place = Place::External;
+                }
+                let external = advertise.address;
                 if new.private.is_none() && new.private_listen().is_none() {
-                    new.private = choose_private(advertise.address, host);
+                    new.private = choose_private(external, host);
                 }
             }
             _ => (new.private, new.engine_advertises_private) = (None, false),
@@ -156,14 +173,27 @@ impl Addresses {
         else {
             return Ok(());
         };
-        let is_local = matches!(advertise.place, Place::Present(_)) && !advertise.is_alias();
+        let is_local = !advertise.is_lost() && !advertise.may_be_translated();
         if is_local && listen.address != advertise.address {
             return Err(AddressError::NotListening {
-                advertise: advertise.address,
+                advertise: SocketAddr::new(advertise.address, self.advertise.port),
                 listen: SocketAddr::new(listen.address, self.listen.port),
             });
         }
         Ok(())
+    }
+
+    /// Checks that a manager would listen on its advertised port, unless that port is forwarded. For
+    /// a local address, the only evidence of forwarding is that `former` had the same two ports.
+    pub(crate) fn check_port(&self, former: Option<&Addresses>) -> Result<(), AddressError> {
+        let ports = |it: &Addresses| (it.listen.port, it.advertise.port);
+        let is_forwarded = self.is_external() || former.map(ports) == Some(ports(self));
+        match self.listen().zip(self.advertise()) {
+            Some((listen, advertise)) if !is_forwarded && listen.port() != advertise.port() => {
+                Err(AddressError::NotListening { advertise, listen })
+            }
+            _ => Ok(()),
+        }
     }
 
     pub(crate) fn listen(&self) -> Option<SocketAddr> {
@@ -174,9 +204,34 @@ impl Addresses {
         self.advertise.socket()
     }
 
-    /// Returns true if the host has never had the advertised address.
+    /// Returns true if the advertised address may be behind NAT.
     pub(crate) fn is_external(&self) -> bool {
-        (self.advertise.binding.iter()).any(|binding| binding.place == Place::External)
+        (self.advertise.binding.iter()).any(Binding::may_be_translated)
+    }
+
+    /// Returns the addresses for a worker that becomes a manager. Before 0.5.0, a worker didn't
+    /// advertise its listen address by default.
+    pub(crate) fn promoted(&self, host: &Host) -> Result<Addresses, AddressError> {
+        let mut new = self.clone();
+        if self.check_listens().is_err() && self.advertise.requested.is_empty() {
+            new.choose_advertise(host)?;
+        }
+        new.check_listens()?;
+        Ok(new.follow(host))
+    }
+
+    /// Returns these addresses with the listen address from `other`.
+    pub(crate) fn listening_like(&self, other: &Addresses) -> Addresses {
+        Addresses {
+            listen: other.listen.clone(),
+            ..self.clone()
+        }
+    }
+
+    /// Returns true if the listen address is a wildcard, or the host has it.
+    pub(crate) fn has_listen_address(&self) -> bool {
+        let is_present = |binding: &Binding| matches!(binding.place, Place::Present(_));
+        self.listen.specific().is_none_or(is_present)
     }
 
     /// Returns the addresses for this node's manager, or `None` if one of them isn't known yet.
@@ -208,10 +263,10 @@ impl Addresses {
     /// Returns the local address that traffic for the advertised address arrives at.
     pub(super) fn local(&self) -> Option<&Binding> {
         let advertise = self.advertise.binding.as_ref()?;
-        match advertise.place {
-            Place::External => self.private.as_ref().or(self.private_listen()),
-            _ if advertise.is_alias() => self.private_listen().or(Some(advertise)),
-            _ => Some(advertise),
+        if advertise.may_be_translated() {
+            self.private.as_ref().or(self.private_listen())
+        } else {
+            Some(advertise)
         }
     }
 
@@ -274,11 +329,13 @@ impl Addresses {
 }
 
 /// Chooses the local address behind an external one: the address that routes to it or to the
-/// managers, or else the host's only address.
+/// managers, the default route's address, or else the host's only address.
 fn choose_private(external: IpAddr, host: &Host) -> Option<Binding> {
     let candidates = [
-        (host.route)(external),
+        // An address on the loopback interface routes to itself.
+        (host.route)(external).filter(|source| *source != external),
         host.toward_managers,
+        (host.route)(if external.is_ipv4() { ANY_V4 } else { ANY_V6 }),
         host.only_address().ok(),
     ];
     let mut candidates = candidates.into_iter().flatten();

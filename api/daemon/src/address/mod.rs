@@ -67,10 +67,11 @@ pub(crate) enum AddressError {
     None,
     #[error(
         "this manager would advertise {advertise}, but listen only on {listen}; add `--listen-addr \
-         {advertise}`, or advertise an address that it listens on"
+         {advertise}` or advertise another address; on a node that has already joined, use \
+         `waxseal node address`"
     )]
     NotListening {
-        advertise: IpAddr,
+        advertise: SocketAddr,
         listen: SocketAddr,
     },
     #[error("cannot list local addresses: {reason}")]

@@ -75,6 +75,12 @@ impl Addresses {
     /// Reads the addresses that a daemon before 0.5.0 used, without changing any of them.
     fn upgrade(&mut self, file: &NodeFile, engine: &OlderEngine, host: &Host) {
         self.data_path.requested.clone_from(&engine.data_path);
+        // The interface had one address when the engine joined, and newer ones are listed later.
+        let data_path = host
+            .addresses
+            .iter()
+            .find(|it| it.interface == engine.data_path && it.address.is_ipv4());
+        self.data_path.binding = data_path.map(|entry| Binding::new(entry.address, host));
         self.listen.binding = ip_of(&file.listen_addr).map(|address| {
             // Only a manager has proved that the address was local, by listening on it.
             if file.manager && !address.is_unspecified() {
@@ -93,7 +99,11 @@ impl Addresses {
         let was_resolved = !file.listen_asked.is_empty() && ip_of(requested).is_none();
         let was_local = file.advertise_local || (!file.manager && was_resolved);
         let binding = match engine.joined {
-            _ if host.find(advertised).is_some() => Binding::at(advertised, Place::External),
+            joined if host.find(advertised).is_some() => {
+                // This applies only if the address is on the loopback interface.
+                self.private = joined.map(|joined| once_local(joined.listen, ""));
+                Binding::at(advertised, Place::External)
+            }
             Some(joined) if joined.listen == advertised => once_local(advertised, requested),
             // A worker recorded its address only when it joined, but its engine followed DHCP.
             Some(joined) if was_local && !file.manager => Binding {

@@ -114,12 +114,16 @@ fn a_manager_must_listen_on_a_local_address_that_it_advertises() {
     };
     for listen in ["eth0", "127.0.0.1"] {
         let error = check(listen, "eth1").unwrap_err();
-        assert!(error.contains("`--listen-addr 10.1.0.1`"), "{error}");
+        assert!(error.contains("`--listen-addr 10.1.0.1:2377`"), "{error}");
     }
     for advertise in ["eth0", "10.0.0.1:7000", "203.0.113.1", "203.0.113.2"] {
         assert_eq!(check("eth0", advertise), Ok(()), "{advertise}");
     }
     assert_eq!(check(ANY, "eth1"), Ok(()));
+    let at = |advertise| Addresses::new(ANY, advertise, "", &here).unwrap();
+    assert!(at("eth0:7000").check_port(Some(&at("eth0"))).is_err());
+    assert_eq!(at("eth0:7000").check_port(Some(&at("eth1:7000"))), Ok(()));
+    assert_eq!(at("203.0.113.1:7000").check_port(None), Ok(()));
 }
 
 #[test]
@@ -207,6 +211,42 @@ fn an_engine_behind_nat_listens_privately_and_advertises_the_public_address() {
 }
 
 #[test]
+fn the_advertised_port_follows_the_listen_port_unless_it_is_forwarded() {
+    let here = host("eth0=10.0.0.1");
+    let after = |asked, listen, advertise| {
+        let old = Addresses::new(ANY, asked, "", &here).unwrap();
+        let new = old.change(&change(listen, advertise), &here).unwrap();
+        new.advertise().unwrap().port()
+    };
+    assert_eq!(after("10.0.0.1:2377", Some("0.0.0.0:7000"), None), 7000);
+    assert_eq!(after("10.0.0.1:1", None, Some("10.0.0.1")), 2377);
+    assert_eq!(after("203.0.113.1:9", None, Some("203.0.113.1")), 9);
+    assert_eq!(after("203.0.113.1:9", None, Some("203.0.113.2")), 2377);
+}
+
+#[test]
+fn a_public_address_on_the_loopback_interface_may_be_behind_nat() {
+    let mut here = host("eth0=10.0.0.1 lo=203.0.113.1");
+    here.route = |to| {
+        Some(if to == ip("203.0.113.1") {
+            to
+        } else {
+            ip("10.0.0.1")
+        })
+    };
+    let aliased = Addresses::new(ANY, "203.0.113.1", "", &here).unwrap();
+    let rebooted = restart(&aliased, &host("eth0=10.0.0.1"));
+    for addresses in [aliased, rebooted] {
+        assert_eq!(engine(&addresses), "10.0.0.1 203.0.113.1");
+        assert_eq!(addresses.missing(true, true), None);
+    }
+    // If the network routes the address to this host, the host's packets come from it too.
+    here.route = |_| Some(ip("203.0.113.1"));
+    let routed = Addresses::new(ANY, "203.0.113.1", "", &here).unwrap();
+    assert_eq!(engine(&routed), "203.0.113.1 203.0.113.1");
+}
+
+#[test]
 fn a_move_to_another_interface_waits_and_names_the_command() {
     let old = Addresses::new("wg0", "wg0", "wg0", &host("wg0=172.31.0.1")).unwrap();
     let here = host("eth0=172.31.0.7");
@@ -282,6 +322,25 @@ fn an_older_workers_engine_keeps_its_address_and_follows_dhcp() {
         let fixed = upgraded.change(&change(None, Some(public)), &host("eth0=10.0.0.2"));
         assert_eq!(engine(&fixed.unwrap()), format!("{own} {public}"));
     }
+}
+
+#[test]
+fn an_older_worker_keeps_its_data_path_and_can_be_promoted() {
+    let here = host("eth0=10.0.0.2 eth0=10.0.0.1");
+    let file = NodeFile {
+        listen_addr: "10.0.0.1:2377".to_owned(),
+        ..older_worker("10.0.0.2", "")
+    };
+    let engine = OlderEngine {
+        joined: None,
+        data_path: "eth0".to_owned(),
+    };
+    let upgraded = Addresses::load(&file, &engine, &here);
+    assert_eq!(upgraded.engine().unwrap().data_path, Some(ip("10.0.0.2")));
+    let promoted = upgraded.promoted(&here).unwrap();
+    assert_eq!(in_use(&promoted), "10.0.0.1:2377 10.0.0.1:2377");
+    let asked = Addresses::new("10.0.0.1", "10.0.0.2", "", &here).unwrap();
+    assert!(asked.promoted(&here).is_err());
 }
 
 #[test]

@@ -1,15 +1,15 @@
 //! Shows and changes this node's addresses: `waxseal node address` and `--force-new-cluster`.
 
-use std::{io, net::SocketAddr, sync::Arc, time::Duration};
+use std::{fmt::Display, net::SocketAddr, sync::Arc, time::Duration};
 
 use tokio::time::{Instant, sleep};
 use waxseal_api::{ClusterError, InitRequest};
-use waxseal_api_types::addresses::{AddressChange, AddressRequest, NodeAddresses};
-use waxseal_cluster::chain_text;
+use waxseal_api_types::addresses::{AddressChange, AddressRequest, AddressState, NodeAddresses};
+use waxseal_cluster::{State, chain_text, objects::Takeover};
 use waxseal_manager::Leader;
 
 use crate::{
-    address::{Addresses, Host},
+    address::{Addresses, Host, host_of},
     daemon::{Control, Daemon, status::view::View},
     error::internal,
     member::{Member, local_manager::LocalManager},
@@ -21,15 +21,17 @@ const DEFAULT_LISTEN: &str = "0.0.0.0:2377";
 const RECORD_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long the engine gets to stop its containers and join again.
 const ENGINE_TIMEOUT: Duration = Duration::from_secs(45);
+/// How long the other nodes get to reconnect to the only manager and learn its new address.
+const ANNOUNCE_TIME: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 const NO_LEADER: &str = "there is no leader to record the new address yet; if the other managers \
     don't find this one, run `waxseal manager peer HOST:PORT` on them";
-const ONLY_MANAGER: &str = "this is the only manager; if a node can no longer reach it at its \
-    previous address, run `waxseal manager peer HOST:PORT` on that node";
-const EXTERNAL: &str = "this host doesn't have the advertised address, so your network must \
-    forward that address to this host";
-const LOCKED: &str = "this manager is locked, so it uses the new addresses once you unlock it";
+const ONLY_MANAGER: &str = "this is the only manager, so a node that isn't connected to it during \
+    the change may not find it again; on such a node, run `waxseal manager peer HOST:PORT`. A stock \
+    Docker Engine that can't reach the new address has to leave and join again";
+const LOCKED: &str = "this manager uses the new addresses once you unlock it; if its Docker Engine \
+    has tasks, run this command again afterward to move the engine too";
 const ENGINE_OFFLINE: &str = "this host's Docker Engine uses the new addresses once it connects";
 
 impl Daemon {
@@ -47,7 +49,9 @@ impl Daemon {
         // 1. Check everything that can be checked without changing anything.
         let mut control = self.control.lock().await;
         let gate = self.context.gate.as_deref();
-        let is_moving = gate.is_some_and(|gate| gate.is_engine_moving());
+        let is_frozen = (self.view().manager())
+            .is_some_and(|it| it.read(|state| state.takeover().is_some_and(Takeover::is_frozen)));
+        let is_moving = is_frozen || gate.is_some_and(|gate| gate.is_engine_moving());
         if is_moving || matches!(*control, Control::Joining { .. }) {
             let text = "this node can't change its addresses during a join or a takeover";
             return Err(ClusterError::Unavailable(text.to_owned()));
@@ -65,8 +69,23 @@ impl Daemon {
         });
         shown.restarts_containers =
             local.is_some() && moved_engine.is_some_and(|(gate, _)| gate.may_have_tasks());
-        if new.is_external() && new.advertise() != old.advertise() {
-            shown.notes.push(EXTERNAL.to_owned());
+        let given = [
+            (&request.change.advertise_addr, Some(&shown.advertise)),
+            (&request.change.data_path_addr, shown.data_path.as_ref()),
+        ];
+        let given = given
+            .into_iter()
+            .filter_map(|(flag, it)| flag.as_ref().and(it));
+        let external = given
+            .filter(|it| it.state == AddressState::External)
+            .map(|it| {
+                let address = host_of(&it.address);
+                format!("this host doesn't have {address}, so your network must forward it here")
+            });
+        shown.notes = external.collect();
+        let has_moved = (new.listen(), new.advertise()) != (old.listen(), old.advertise());
+        if has_moved && local.as_ref().is_some_and(|local| is_only_way_in(local)) {
+            shown.notes.push(ONLY_MANAGER.to_owned());
         }
         if request.dry_run {
             return Ok(shown);
@@ -96,7 +115,7 @@ impl Daemon {
             return Ok(shown);
         };
         // 3. Move the manager first, because that can fail and be undone.
-        let note = move_manager(local, old, new, &host).await?;
+        let note = move_manager(local, old, new, &host, self.view().has_session()).await?;
         shown.notes.extend(note.map(str::to_owned));
         local.move_engine(moved_engine.is_some());
         if let Some((gate, addresses)) = moved_engine {
@@ -126,7 +145,10 @@ impl Daemon {
         let _changing = local.addresses.changing.lock().await;
         let (old, host) = self.current_addresses()?;
         let new = self.plan_addresses(&old, change, &host)?;
-        member.force_new_cluster(new, &host).await
+        let node_id = member.force_new_cluster(new, &host).await?;
+        // The client prints a join command with the recorded address.
+        wait_until(RECORD_TIMEOUT, || is_recorded(&local)).await;
+        Ok(node_id)
     }
 
     fn current_addresses(&self) -> Result<(Addresses, Host), ClusterError> {
@@ -152,6 +174,7 @@ impl Daemon {
         let is_manager = context.storage.node_file().map_err(internal)?.manager;
         if is_manager && (change.listen_addr.is_some() || change.advertise_addr.is_some()) {
             new.check_listens()?;
+            new.check_port(Some(old))?;
         }
         if is_manager || change.listen_addr.is_some() {
             // A worker doesn't open the port, and a running manager may have it already.
@@ -160,6 +183,13 @@ impl Daemon {
                 ClusterError::InvalidArgument("the listen interface has no address".to_owned())
                     .hint("choose another address with --listen-addr")
             })?;
+            if change.listen_addr.is_some() && !new.has_listen_address() {
+                // With `ip_nonlocal_bind`, the kernel accepts any address.
+                return Err(cannot_listen(
+                    address,
+                    "this host doesn't have that address",
+                ));
+            }
             let is_held = held.is_some_and(|held| held.port() == address.port());
             let port = if is_manager && !is_held {
                 address.port()
@@ -167,7 +197,7 @@ impl Daemon {
                 0
             };
             let listening = waxseal_wire::listen(SocketAddr::new(address.ip(), port));
-            listening.map_err(|error| cannot_listen(address, &error))?;
+            listening.map_err(|error| cannot_listen(address, error))?;
         }
         Ok(new)
     }
@@ -183,69 +213,94 @@ pub(super) fn forced_change(request: &InitRequest) -> AddressChange {
     }
 }
 
-fn cannot_listen(address: SocketAddr, error: &io::Error) -> ClusterError {
+fn cannot_listen(address: SocketAddr, error: impl Display) -> ClusterError {
     ClusterError::InvalidArgument(format!(
         "cannot listen on {address}: {error}; nothing was changed, so choose another address with \
          --listen-addr"
     ))
 }
 
-/// Saves the new addresses, and restarts this node's manager if it has one. If the manager had a
-/// leader but can't reach one from its new address, the old addresses are restored, so that a
-/// mistake doesn't cost the quorum. Returns any advice for the operator.
+/// Saves the new addresses, and restarts this node's manager if it has one. If the cluster had a
+/// leader but doesn't record the new address, the old addresses are restored, so that a mistake
+/// doesn't cost the quorum. Returns any advice for the operator.
 async fn move_manager(
     local: &LocalManager,
     old: Addresses,
     new: Addresses,
     host: &Host,
+    has_session: bool,
 ) -> Result<Option<&'static str>, ClusterError> {
     let has_leader =
         || (local.manager()).is_some_and(|it| *it.raft.leader().borrow() != Leader::None);
-    let (had_leader, was_running) = (has_leader(), local.manager().is_some());
-    let advertise = new.advertise().map(|it| it.to_string()).unwrap_or_default();
-    let (has_moved, is_new_address) = (
-        new.manager() != old.manager(),
-        new.advertise() != old.advertise(),
-    );
-    local.save_addresses(new, host).map_err(internal)?;
-    if !local.is_manager() || !has_moved {
+    let (had_leader, was_running) = (has_leader() || has_session, local.manager().is_some());
+    local.save_addresses(new.clone(), host).map_err(internal)?;
+    if !local.is_manager() || new.manager() == old.manager() {
         return Ok(None);
     }
-    let is_recorded = || {
-        let members = local
-            .manager_and_id()
-            .map(|(it, id)| (it.raft.members(), id));
-        let is_listed = members.is_some_and(|(members, id)| {
-            members
-                .iter()
-                .any(|it| it.node_id == id && it.addr == advertise)
-        });
-        is_listed && has_leader()
+    let advertise = new.advertise().map(|it| it.to_string()).unwrap_or_default();
+    let moving = async {
+        if new.listen() != old.listen()
+            && new.advertise() != old.advertise()
+            && is_only_way_in(local)
+        {
+            // The other nodes can learn the new address only at the old one.
+            local.addresses.set(new.listening_like(&old), host);
+            if local.move_manager().await.is_ok() {
+                sleep(ANNOUNCE_TIME).await;
+            }
+            local.addresses.set(new.clone(), host);
+        }
+        // If the manager isn't running, the supervisor starts it.
+        local.move_manager().await
     };
-    let failure = match local.move_manager().await {
+    let timeout = if had_leader {
+        RECORD_TIMEOUT
+    } else {
+        RECORD_TIMEOUT / 4
+    };
+    let failure = match moving.await {
         Err(error) => chain_text(&error),
-        Ok(()) if !was_running => {
-            // The supervisor starts the manager, which may have to join the Raft group first.
-            wait_until(RECORD_TIMEOUT, || local.manager().is_some()).await;
-            return Ok(Some(advice(local).unwrap_or(NO_LEADER)));
+        Ok(()) if wait_until(timeout, || has_leader() && is_recorded(local)).await => {
+            return Ok(None);
         }
-        Ok(()) if !had_leader => return Ok(Some(NO_LEADER)),
-        Ok(()) if wait_until(RECORD_TIMEOUT, is_recorded).await => {
-            return Ok(advice(local).filter(|_| is_new_address));
-        }
-        Ok(()) => format!("the other managers can't reach this manager at {advertise}"),
+        Ok(()) => match local.start_error() {
+            Some(error) => format!("this manager can't start: {error}"),
+            None if had_leader => {
+                format!("the other managers haven't reached this manager at {advertise}")
+            }
+            None => return Ok(Some(NO_LEADER)),
+        },
     };
-    local.save_addresses(old, host).map_err(internal)?;
-    local.move_manager().await?;
-    local.start().await?;
-    Err(ClusterError::InvalidArgument(format!(
-        "{failure}, so it went back to its previous addresses"
-    ))
-    .hint("check the addresses and the firewall, and try again"))
+    let outcome = if was_running {
+        local.save_addresses(old, host).map_err(internal)?;
+        local.move_manager().await?;
+        local.start().await?;
+        "it went back to its previous addresses"
+    } else {
+        "it keeps trying with the new addresses"
+    };
+    Err(
+        ClusterError::InvalidArgument(format!("{failure}; {outcome}"))
+            .hint("check the addresses and the firewall, and try again"),
+    )
 }
 
-fn advice(local: &LocalManager) -> Option<&'static str> {
-    (local.manager()?.raft.members().len() == 1).then_some(ONLY_MANAGER)
+/// Returns true if the cluster's state has this manager's advertised address.
+fn is_recorded(local: &LocalManager) -> bool {
+    local.manager().is_some_and(|manager| {
+        let recorded = |state: &State| {
+            let status = state.node(manager.node_id())?.manager_status.as_ref()?;
+            Some(status.addr == manager.advertise_addr())
+        };
+        manager.read(recorded) == Some(true)
+    })
+}
+
+/// Returns true if this node runs the only manager, and the cluster has other nodes.
+fn is_only_way_in(local: &LocalManager) -> bool {
+    local.manager().is_some_and(|manager| {
+        manager.raft.members().len() == 1 && manager.read(|state| state.nodes().count() > 1)
+    })
 }
 
 /// Returns false if `is_done` isn't true within `timeout`.

@@ -233,6 +233,9 @@ impl Daemon {
         let (listen, advertise) = (&request.listen_addr, &request.advertise_addr);
         let addresses = Addresses::new(listen, advertise, data_path, &self.context.host(&[])?)?;
         addresses.check_listens()?;
+        if matches!(request.source, RestoreSource::Backup { .. }) {
+            addresses.check_port(None)?;
+        }
         self.publish_transition(LocalNodeEvent::Begin);
         let started = restore_cluster(&self.context, addresses, request).await;
         let (member, restored) = started.inspect_err(|_| self.reset_to_inactive())?;

@@ -94,6 +94,15 @@ impl LocalManager {
         Ok(())
     }
 
+    /// Makes sure that this worker would listen on its advertised address as a manager.
+    pub(super) async fn promote_addresses(&self) -> Result<(), MemberError> {
+        let _changing = self.addresses.changing.lock().await;
+        let host = self.host()?;
+        self.save_addresses(self.addresses.get().promoted(&host)?, &host)?;
+        self.move_engine(false);
+        Ok(())
+    }
+
     /// Returns the addresses to report to the leader.
     pub(crate) fn advertised(&self) -> Option<AdvertisedAddresses> {
         let engine = self.context.gate.as_ref().and_then(|gate| {

@@ -391,10 +391,7 @@ impl LocalManager {
 impl LocalCa for LocalManager {
     fn own_manager(&self) -> Option<ManagerAddress> {
         let manager = self.manager()?;
-        let mut own = manager.address()?;
-        if own.ip().is_unspecified() {
-            own.set_ip(std::net::Ipv4Addr::LOCALHOST.into());
-        }
+        let own = manager.loopback_address()?;
         Some(ManagerAddress::new(manager.node_id(), &own.to_string()))
     }
 

@@ -24,7 +24,8 @@ impl LocalManager {
     ) -> Result<(), MemberError> {
         let file = self.context.storage.node_file()?;
         let remotes = file.remotes();
-        // 1. Do everything that can fail before writing anything.
+        // 1. Do everything that can fail before changing the node's role.
+        self.promote_addresses().await?;
         let unlock = fetch_unlock_key(&remotes, &self.tls, trust, credentials).await?;
         let raft = new_raft_keys()?;
         // 2. Remove the files of an earlier membership.

@@ -294,6 +294,10 @@ pub(super) fn entry(code: Code) -> Entry {
             "open TCP port 7946 and UDP ports 7946 and 4789 between all nodes; if a node's engine \
              advertises the wrong address, run waxseal node address --advertise-addr ADDRESS on \
              that node"),
+        Code::OverlaySourceDiffers => (Warning, Host, "",
+            "Container traffic leaves from the wrong address",
+            "on that node, run waxseal node address --data-path-addr with the address that other \
+             hosts see its traffic come from"),
         Code::AddressMissing => (Critical, Host, "", "A node is waiting for its address",
             "bring up that node's interface or VPN, and the node continues automatically; if its \
              host has moved, run waxseal node address on it with the new address"),

@@ -65,6 +65,19 @@ pub(crate) fn managers_from_peers(peers: &[WeightedPeer]) -> Vec<ManagerAddress>
         .collect()
 }
 
+/// Adds the address at which this node has reached a listed manager, if the list has a different
+/// one. Its weight is zero, so it's tried only after the listed addresses have failed.
+pub(crate) fn add_fallback(managers: &mut Vec<ManagerAddress>, node_id: &str, address: &str) {
+    if managers.iter().any(|manager| manager.node_id == node_id)
+        && managers.iter().all(|manager| manager.address != address)
+    {
+        managers.push(ManagerAddress {
+            weight: 0,
+            ..ManagerAddress::new(node_id, address)
+        });
+    }
+}
+
 /// Recent manager failures, keyed by address.
 ///
 /// Each consecutive failure halves a manager's chance of being chosen, and a success resets it.

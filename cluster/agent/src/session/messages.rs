@@ -9,7 +9,10 @@ use waxseal_ca::{Checkpoint, IssuerRules, PublicKeyDigest, Role, TrustBundle};
 use waxseal_cluster::objects::{Node, NodeRole};
 use waxseal_wire::{ManagerChannel, swarmkit::SessionMessage, waxseal::HelloRequest};
 
-use super::{end::SessionEnd, managers::managers_from_peers};
+use super::{
+    end::SessionEnd,
+    managers::{add_fallback, managers_from_peers},
+};
 use crate::{
     context::AgentContext,
     floor,
@@ -18,6 +21,7 @@ use crate::{
         history::{Comparison, compare_over},
         renew::{recorded_role, wants_renewal},
     },
+    status::SessionStatus,
 };
 
 const ROOT_RETRY_INTERVAL: Duration = Duration::from_secs(2);
@@ -87,7 +91,17 @@ async fn follow_message(
         follow_role(context, channel, &node).await;
         follow_node(context, node);
     }
-    let managers = managers_from_peers(&message.managers);
+    let mut managers = managers_from_peers(&message.managers);
+    // A worker may be unable to reach the address that its manager advertises.
+    let is_worker = context
+        .tls
+        .identity()
+        .is_some_and(|it| it.role == Role::Worker);
+    if let SessionStatus::Registered { manager, .. } = &context.status.borrow().session
+        && let Some(server) = channel.server().filter(|_| is_worker)
+    {
+        add_fallback(&mut managers, &server.node_id, manager);
+    }
     // Ignore an empty list, which would leave this node unable to reconnect.
     if !managers.is_empty() && context.status.borrow().managers != managers {
         context.set_managers(managers).await;

@@ -3,7 +3,11 @@
 //! Gossip doesn't use TLS, so the engine can't present its certificate here. Instead, the gate
 //! accepts connections only from root, and a connection that sends nothing doesn't delay others.
 
-use std::{net::IpAddr, sync::Arc, time::Duration};
+use std::{
+    net::{IpAddr, SocketAddr},
+    sync::Arc,
+    time::Duration,
+};
 
 use tokio::{
     net::{TcpListener, TcpStream},
@@ -13,7 +17,7 @@ use tokio::{
 use tonic::{Code, Status};
 use waxseal_wire::{GOSSIP_PORT, connect_engine, introduce, waxseal::OtherEnginesRequest};
 
-use crate::{context::GateContext, services::local_peer};
+use crate::{context::GateContext, record::GateRecord, services::local_peer};
 
 /// Interval between attempts to listen while another process is using the port.
 const BUSY_INTERVAL: Duration = Duration::from_secs(2);
@@ -43,18 +47,21 @@ pub(crate) async fn introduce_engine(context: Arc<GateContext>) {
     }
 }
 
-/// Checks that this host can reach the engines that don't advertise their nodes' addresses. Such an
-/// engine's own manager can reach it even if no other host can. Never returns.
+/// Checks that this host's container traffic leaves from the right address, and that the host can
+/// reach the engines that don't advertise their nodes' addresses. Such an engine's own manager can
+/// reach it even if no other host can. Never returns.
 pub(crate) async fn check_peers(context: Arc<GateContext>) {
     let mut suspects = Vec::new();
     loop {
         sleep(CHECK_INTERVAL).await;
-        let mut failed = Vec::new();
+        let (mut failed, mut source) = (Vec::new(), None);
         let manager = context.manager.borrow().clone();
         if let Some(manager) = manager.filter(|_| *context.is_behind.borrow())
             && let Ok(others) = manager.engines().others(OtherEnginesRequest {}).await
         {
-            for other in others.into_inner().mismatched {
+            let others = others.into_inner();
+            source = other_source(&context, &others.addresses);
+            for other in others.mismatched {
                 if connect_engine(other.engine.parse()).await.is_none() {
                     failed.push(other);
                 }
@@ -64,9 +71,22 @@ pub(crate) async fn check_peers(context: Arc<GateContext>) {
         unreachable.retain(|other| suspects.contains(other));
         suspects = failed;
         context.status.send_if_modified(|status| {
-            std::mem::replace(&mut status.unreachable, unreachable) != status.unreachable
+            let is_new = status.unreachable != unreachable || status.other_source != source;
+            (status.unreachable, status.other_source) = (unreachable, source);
+            is_new
         });
     }
+}
+
+/// Returns the address that packets to another engine leave from, unless this engine advertises it.
+/// The kernel drops overlay packets from any other address. With NAT or a data path address, the
+/// addresses that the other engine sees aren't known here.
+fn other_source(context: &GateContext, others: &[String]) -> Option<IpAddr> {
+    let own = context.read_record(GateRecord::addresses)?;
+    let other = others.first()?.parse().ok()?;
+    let source = waxseal_net::source_address(SocketAddr::new(other, GOSSIP_PORT))?;
+    (own.listen == own.advertise && own.data_path.is_none() && source != own.advertise)
+        .then_some(source)
 }
 
 async fn listen(context: Arc<GateContext>) {

@@ -67,7 +67,7 @@ pub struct Manager {
     unlock_test: UnlockTest,
     pending_recoveries: TaskTracker,
     /// Taken when the manager stops.
-    listening: Mutex<Option<Listening>>,
+    listening: Mutex<Vec<Listening>>,
     tasks: TaskTracker,
     /// Cancels streams and loops.
     stopped: CancellationToken,
@@ -79,7 +79,16 @@ pub struct Manager {
 impl Manager {
     /// Returns the listen address, or `None` once the manager is stopping.
     pub fn address(&self) -> Option<SocketAddr> {
-        self.listening.lock().as_ref().map(Listening::address)
+        self.listening.lock().first().map(Listening::address)
+    }
+
+    /// Returns a loopback address of this manager, or `None` once the manager is stopping.
+    pub fn loopback_address(&self) -> Option<SocketAddr> {
+        let mut address = self.listening.lock().last()?.address();
+        if address.ip().is_unspecified() {
+            address.set_ip(std::net::Ipv4Addr::LOCALHOST.into());
+        }
+        Some(address)
     }
 
     /// Makes a command durable and applies it.
@@ -348,10 +357,9 @@ impl Manager {
             //    polls.
             self.stopped.cancel();
             // 2. Wait for open calls.
-            let listening = self.listening.lock().take();
-            if let Some(listening) = listening {
-                listening.shutdown(deadline.min(DRAIN_TIMEOUT)).await;
-            }
+            let listening = std::mem::take(&mut *self.listening.lock());
+            let drain = |listening: Listening| listening.shutdown(deadline.min(DRAIN_TIMEOUT));
+            futures::future::join_all(listening.into_iter().map(drain)).await;
             // 3. Stop Raft and everything else. Always wait for tasks that write to the directory,
             //    because the caller may replace its keys or delete it.
             let mut stopping = pin!(self.raft.stop());

@@ -180,7 +180,7 @@ impl Manager {
             unlock_test: config.unlock_test.clone(),
             raft: replica,
             tls: Arc::clone(&config.tls),
-            listening: Mutex::new(Some(listening)),
+            listening: Mutex::new(listening),
             tasks,
             stopped,
             ended,

@@ -2,7 +2,10 @@
 
 mod hello;
 
-use std::{net::IpAddr, sync::Arc};
+use std::{
+    net::{IpAddr, Ipv4Addr},
+    sync::Arc,
+};
 
 use futures::future::OptionFuture;
 use tokio::{net::TcpListener, sync::watch, time::sleep};
@@ -40,14 +43,15 @@ use crate::{
     replica::trust::Trust,
 };
 
-/// Starts the server with all services, each restricted to its authorized callers.
+/// Starts the server with all services, each restricted to its authorized callers. The first
+/// listener is `listener`, and this host can always reach the last one.
 pub(crate) fn serve(
     config: &ManagerConfig,
     leader_tasks: &LeaderTasks,
     route: watch::Receiver<LeaderRoute>,
     tasks: &TaskTracker,
     listener: TcpListener,
-) -> Result<Listening, StartError> {
+) -> Result<Vec<Listening>, StartError> {
     let LeaderTasks {
         core,
         replica,
@@ -121,12 +125,19 @@ pub(crate) fn serve(
             }),
         },
     };
-    acceptor
-        .serve(listener)
-        .map_err(|source| StartError::Listen {
-            address: config.listen,
-            source,
-        })
+    let serve_all = || {
+        let mut all = vec![acceptor.clone().serve(listener)?];
+        let address = config.listen.ip();
+        if !address.is_unspecified() && !address.is_loopback() {
+            // This node's agent must not lose its session when that address's interface is down.
+            all.push(acceptor.serve(waxseal_wire::listen((Ipv4Addr::LOCALHOST, 0).into())?)?);
+        }
+        Ok(all)
+    };
+    serve_all().map_err(|source| StartError::Listen {
+        address: config.listen,
+        source,
+    })
 }
 
 /// Creates the connection tracker. It rejects removed nodes even if their certificates are still

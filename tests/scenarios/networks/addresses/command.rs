@@ -127,7 +127,7 @@ fn nodes_change_their_addresses_and_keep_their_identity() -> Result<()> {
         }
         are_in_effect(&nodes, "restarted")?;
 
-        // If the only manager changes both addresses together, the command explains the next step.
+        // If the only manager changes both addresses together, a connected worker follows it.
         let [manager, worker] = &nodes;
         let both = [
             "node",
@@ -141,7 +141,6 @@ fn nodes_change_their_addresses_and_keep_their_identity() -> Result<()> {
             output.code == 0 && said.contains("waxseal manager peer"),
             "{said}"
         );
-        worker.cli.ok(&["manager", "peer", &manager.remote()])?;
         runs_job(manager, worker, "redirected")
     })
 }

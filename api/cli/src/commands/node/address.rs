@@ -1,5 +1,7 @@
 //! `waxseal node address`.
 
+use std::io::{self, IsTerminal};
+
 use waxseal_api_types::addresses::{AddressChange, AddressRequest, NodeAddresses};
 use waxseal_client::Client;
 
@@ -32,7 +34,7 @@ pub(crate) struct Args {
     /// Address or interface for container traffic, or an empty value for the advertised address
     #[arg(long, value_name = "ADDRESS", group = "change")]
     data_path_addr: Option<String>,
-    /// Restart containers without asking
+    /// Don't ask for confirmation, even if containers have to restart
     #[arg(short, long, requires = "change")]
     yes: bool,
     #[arg(long, help = dry_run::HELP, requires = "change")]
@@ -60,8 +62,8 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
         restart_containers: false,
     };
     let plan: NodeAddresses = client.post(ROUTE, &request).await?;
+    print_notes(&plan);
     if args.dry_run {
-        print_notes(&plan);
         let mut actions = vec![
             format!("advertise {}", plan.advertise.address),
             format!("use {} as the listen address", plan.listen.address),
@@ -76,12 +78,16 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
         output::note(format!(
             "warning: this will {RESTART}; without a quorum, the containers may not be replaced"
         ));
+    }
+    // A script can't read the notes, and they don't describe certain harm.
+    if plan.restarts_containers || (!plan.notes.is_empty() && io::stdin().is_terminal()) {
         input::confirm("Continue?", args.yes)?;
     }
     request.dry_run = false;
     request.restart_containers = plan.restarts_containers || args.yes;
     output::note("changing this node's addresses; this can take up to a minute");
-    let changed = client.post(ROUTE, &request).await?;
+    let mut changed: NodeAddresses = client.post(ROUTE, &request).await?;
+    changed.notes.retain(|note| !plan.notes.contains(note));
     print(&changed, args.format)
 }
 

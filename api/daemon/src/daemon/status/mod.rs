@@ -7,7 +7,7 @@ mod log;
 pub(crate) mod next_steps;
 pub(crate) mod view;
 
-use std::sync::atomic::Ordering;
+use std::{collections::BTreeSet, sync::atomic::Ordering};
 
 use waxseal_agent::{AgentStatus, SessionStatus};
 use waxseal_api::{
@@ -240,6 +240,15 @@ impl Daemon {
             let gates = self.context.gate.iter();
             let unreachable = gates.flat_map(|gate| gate.status().borrow().unreachable.clone());
             warnings.extend(unreachable.map(|other| unreachable_engine(&other)));
+            let mut gates = self.context.gate.iter();
+            let source = gates.find_map(|gate| gate.status().borrow().other_source);
+            warnings.extend(source.map(|source| {
+                WarningCode::OverlaySourceDiffers.warning(format!(
+                    "this host sends container traffic from {source}, but other hosts accept it \
+                     only from its advertised address; run `waxseal node address \
+                     --data-path-addr {source}` on it"
+                ))
+            }));
         }
         warnings
     }
@@ -411,11 +420,15 @@ fn remote_managers(
                 .map(|member| (member.node_id, member.addr))
                 .collect()
         }
-        (None, Some(agent)) => agent
-            .managers
-            .iter()
-            .map(|manager| (manager.node_id.clone(), manager.address.clone()))
-            .collect(),
+        (None, Some(agent)) => {
+            // A manager's second entry is only a fallback.
+            let mut seen = BTreeSet::new();
+            let managers = agent.managers.iter();
+            managers
+                .filter(|it| it.node_id.is_empty() || seen.insert(&it.node_id) || it.weight > 0)
+                .map(|manager| (manager.node_id.clone(), manager.address.clone()))
+                .collect()
+        }
         (None, None) => view.remotes.clone(),
     }
 }

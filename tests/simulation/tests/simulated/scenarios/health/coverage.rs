@@ -16,6 +16,7 @@ const NOT_SIMULATED: &[Code] = &[
     Code::ContainerUnmanaged,
     Code::InstructionIgnored,
     Code::OverlayPortsClosed,
+    Code::OverlaySourceDiffers,
     Code::IngressNetworkFull,
     Code::NetworkKeysWaiting,
     Code::TakeoverUnfinished,

@@ -1,6 +1,6 @@
 //! Tests managers that come back at different addresses.
 
-use std::{path::Path, thread::sleep};
+use std::{path::Path, thread::sleep, time::Duration};
 
 use anyhow::{Result, ensure};
 use waxseal_api_types::{WarningCode as Code, findings::Severity::Critical};
@@ -140,10 +140,9 @@ fn an_unreachable_address_does_not_cost_the_quorum() -> Result<()> {
     simulate(|| {
         let group = Managers::start(2, &[])?;
         for node in [&group.nodes[0], &group.nodes[1], &group.nodes[0]] {
-            let nowhere = format!("{}:1", node.host.address());
             let said = node
                 .cli
-                .fails(&["node", "address", "--advertise-addr", &nowhere])?;
+                .fails(&["node", "address", "--advertise-addr", "203.0.113.1"])?;
             ensure!(said.contains("went back"), "{said}");
             next_write(&node.engine, "after", FAILOVER)?;
             all_know(&group)?;
@@ -186,5 +185,51 @@ fn a_locked_manager_changes_its_address() -> Result<()> {
         (node.cli).ok_line("node address --advertise-addr sim0 --listen-addr sim0:7000")?;
         node.unlock(&key)?;
         is_at(&node, &format!("{}:7000", node.host.address()))
+    })
+}
+
+#[test]
+fn a_worker_follows_the_only_manager_through_mistakes_and_moves() -> Result<()> {
+    simulate(|| {
+        let (manager, mut worker) = (Node::start("manager")?, Node::start("worker")?);
+        manager.init(&[])?;
+        worker.join(&manager.worker_token()?, &manager.remote())?;
+        let (own, path) = (
+            manager.host.address(),
+            format!("/nodes/{}", node_id(&worker.engine)?),
+        );
+        for flags in [
+            "--advertise-addr 203.0.113.1".to_owned(),
+            format!("--advertise-addr {own}"),
+            format!("--listen-addr {own}:7000"),
+        ] {
+            manager.cli.ok_line(&format!("node address {flags}"))?;
+            sleep(SOON);
+            worker.restart()?;
+            sleep(Duration::from_secs(60));
+            let shown = manager.engine.get(&path)?;
+            ensure!(
+                shown["Status"]["State"] == "ready",
+                "after {flags}: {shown}"
+            );
+        }
+        is_at(&manager, &format!("{own}:7000"))
+    })
+}
+
+#[test]
+fn the_only_manager_stays_ready_while_its_interface_is_down() -> Result<()> {
+    simulate(|| {
+        let node = Node::start("node")?;
+        node.init(&[])?;
+        node.host.renumber(77);
+        node.host.rename_interface(c"public0");
+        node.host.reset_connections();
+        for _ in 0..60 {
+            sleep(Duration::from_secs(1));
+            let shown = node.engine.get("/nodes/node")?;
+            ensure!(shown["Status"]["State"] != "down", "{shown}");
+        }
+        Ok(())
     })
 }
