@@ -220,6 +220,14 @@ impl Addresses {
         Ok(new.follow(host))
     }
 
+    /// Returns the address that container traffic would leave from, if the advertised address is
+    /// only a secondary address on the same interface.
+    pub(crate) fn other_source(&self, host: &Host) -> Option<IpAddr> {
+        let neighbors = &self.advertise.binding.as_ref()?.interface()?.neighbors;
+        let source = host.toward_managers.filter(|it| neighbors.contains(it));
+        source.filter(|_| self.data_path.requested.is_empty())
+    }
+
     /// Returns these addresses with the listen address from `other`.
     pub(crate) fn listening_like(&self, other: &Addresses) -> Addresses {
         Addresses {

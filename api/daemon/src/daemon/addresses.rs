@@ -20,7 +20,7 @@ const DEFAULT_LISTEN: &str = "0.0.0.0:2377";
 /// How long the leader gets to record a manager's new address, which may include an election.
 const RECORD_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long the engine gets to stop its containers and join again.
-const ENGINE_TIMEOUT: Duration = Duration::from_secs(45);
+const ENGINE_TIMEOUT: Duration = Duration::from_secs(55);
 /// How long the other nodes get to reconnect to the only manager and learn its new address.
 const ANNOUNCE_TIME: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -32,6 +32,8 @@ const ONLY_MANAGER: &str = "this is the only manager, so a node that isn't conne
     Docker Engine that can't reach the new address has to leave and join again";
 const LOCKED: &str = "this manager uses the new addresses once you unlock it; if its Docker Engine \
     has tasks, run this command again afterward to move the engine too";
+const RESTARTING: &str = "the containers are replaced in the background; check them with `docker \
+    node ps` on a manager before you change another node";
 const ENGINE_OFFLINE: &str = "this host's Docker Engine uses the new addresses once it connects";
 
 impl Daemon {
@@ -83,6 +85,12 @@ impl Daemon {
                 format!("this host doesn't have {address}, so your network must forward it here")
             });
         shown.notes = external.collect();
+        if let Some(source) = new.other_source(&host).filter(|_| gate.is_some()) {
+            shown.notes.push(format!(
+                "this host sends container traffic from {source}, which other hosts will drop; add \
+                 `--data-path-addr {source}`"
+            ));
+        }
         let has_moved = (new.listen(), new.advertise()) != (old.listen(), old.advertise());
         if has_moved && local.as_ref().is_some_and(|local| is_only_way_in(local)) {
             shown.notes.push(ONLY_MANAGER.to_owned());
@@ -129,6 +137,9 @@ impl Daemon {
                 return Err(ClusterError::Unavailable(text.to_owned())
                     .hint("the daemon keeps trying; run `waxseal status` to check"));
             }
+            shown
+                .notes
+                .extend(shown.restarts_containers.then(|| RESTARTING.to_owned()));
         } else if gate.is_some_and(|gate| !gate.status().borrow().connected) {
             shown.notes.push(ENGINE_OFFLINE.to_owned());
         }
@@ -171,6 +182,15 @@ impl Daemon {
         let context = &self.context;
         context.check_data_path(change.data_path_addr.as_deref().unwrap_or_default())?;
         let new = old.change(change, host)?;
+        // With `ip_nonlocal_bind`, the kernel would accept any address.
+        if let Some(address) = new.listen().filter(|_| change.listen_addr.is_some())
+            && !new.has_listen_address()
+        {
+            return Err(cannot_listen(
+                address,
+                "this host doesn't have that address",
+            ));
+        }
         let is_manager = context.storage.node_file().map_err(internal)?.manager;
         if is_manager && (change.listen_addr.is_some() || change.advertise_addr.is_some()) {
             new.check_listens()?;
@@ -275,6 +295,8 @@ async fn move_manager(
         local.save_addresses(old, host).map_err(internal)?;
         local.move_manager().await?;
         local.start().await?;
+        // Otherwise, an immediate second attempt would find no leader, and skip the check.
+        wait_until(RECORD_TIMEOUT, || !had_leader || has_leader()).await;
         "it went back to its previous addresses"
     } else {
         "it keeps trying with the new addresses"

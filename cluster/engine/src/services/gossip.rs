@@ -29,6 +29,8 @@ const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(7);
 const MAX_CONNECTIONS: usize = 16;
 /// Interval between checks of other engines. One is reported after it fails two checks in a row.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
+/// Interval while an engine is reported, so that the finding clears soon after a fix.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// The UID that Docker Engine runs as in swarm mode.
 const ROOT: u32 = 0;
 
@@ -53,7 +55,13 @@ pub(crate) async fn introduce_engine(context: Arc<GateContext>) {
 pub(crate) async fn check_peers(context: Arc<GateContext>) {
     let mut suspects = Vec::new();
     loop {
-        sleep(CHECK_INTERVAL).await;
+        let is_reported = !context.status.borrow().unreachable.is_empty();
+        sleep(if is_reported {
+            RECHECK_INTERVAL
+        } else {
+            CHECK_INTERVAL
+        })
+        .await;
         let (mut failed, mut source) = (Vec::new(), None);
         let manager = context.manager.borrow().clone();
         if let Some(manager) = manager.filter(|_| *context.is_behind.borrow())

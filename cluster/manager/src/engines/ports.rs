@@ -22,6 +22,8 @@ use crate::{context::Core, engines::gossip};
 
 /// Interval between checks. An engine is reported only after it fails two checks in a row.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
+/// Interval while an engine is reported, so that the finding clears soon after a fix.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(10);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Names and addresses of the Docker Engines whose gossip port is unreachable.
@@ -49,7 +51,13 @@ pub(crate) async fn check_engine_ports(
     let checking = async {
         let mut suspects = BTreeSet::new();
         loop {
-            sleep(CHECK_INTERVAL).await;
+            let is_reported = !closed.lock().is_empty();
+            sleep(if is_reported {
+                RECHECK_INTERVAL
+            } else {
+                CHECK_INTERVAL
+            })
+            .await;
             let mut failed = BTreeSet::new();
             for (name, address) in core.read(|state| engines(&core, state)) {
                 let connecting = TcpStream::connect((address, GOSSIP_PORT));

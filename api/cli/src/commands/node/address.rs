@@ -76,7 +76,9 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
     }
     if plan.restarts_containers {
         output::note(format!(
-            "warning: this will {RESTART}; without a quorum, the containers may not be replaced"
+            "warning: with {} as the advertised address, this will {RESTART}. The containers are \
+             replaced only if the cluster has a quorum",
+            shown(&plan.advertise.address)
         ));
     }
     // A script can't read the notes, and they don't describe certain harm.
