@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use super::host::Host;
+use super::host::{Host, is_private};
 
 /// Maximum number of neighbors to remember, which keeps `node.pb` small. Any others look new, and
 /// several new addresses never replace a lost one.
@@ -102,7 +102,8 @@ impl Binding {
     /// Returns true for a public address that was added to the loopback interface. Hosts behind NAT
     /// do that to reach themselves.
     fn is_alias(&self) -> bool {
-        !self.address.is_loopback() && self.interface().is_some_and(|it| it.name == "lo")
+        let is_public = !self.address.is_loopback() && !is_private(self.address);
+        is_public && self.interface().is_some_and(|it| it.name == "lo")
     }
 
     /// Returns true if other hosts' traffic for this address may arrive at a different one.

@@ -8,7 +8,7 @@ use waxseal_engine::EngineAddresses;
 use super::{
     AddressError,
     binding::{Binding, Place},
-    host::Host,
+    host::{Host, is_private},
     text::{DEFAULT_PORT, split},
 };
 
@@ -220,12 +220,12 @@ impl Addresses {
         Ok(new.follow(host))
     }
 
-    /// Returns the address that container traffic would leave from, if the advertised address is
-    /// only a secondary address on the same interface.
-    pub(crate) fn other_source(&self, host: &Host) -> Option<IpAddr> {
-        let neighbors = &self.advertise.binding.as_ref()?.interface()?.neighbors;
-        let source = host.toward_managers.filter(|it| neighbors.contains(it));
-        source.filter(|_| self.data_path.requested.is_empty())
+    /// Returns true if containers should use the advertised address, but it's only a secondary
+    /// address on the interface that has `source`. Their traffic then leaves from `source`.
+    pub(crate) fn is_secondary_to(&self, source: IpAddr) -> bool {
+        let place = self.advertise.binding.as_ref().map(|it| &it.place);
+        self.data_path.requested.is_empty()
+            && matches!(place, Some(Place::Present(it)) if it.neighbors.contains(&source))
     }
 
     /// Returns these addresses with the listen address from `other`.
@@ -348,5 +348,10 @@ fn choose_private(external: IpAddr, host: &Host) -> Option<Binding> {
     ];
     let mut candidates = candidates.into_iter().flatten();
     let address = candidates.find(|it| !it.is_loopback() && host.find(*it).is_some())?;
-    Some(Binding::new(address, host))
+    // Nothing translates one public address into another, so the network routes it to this host.
+    let is_routed = host.find(external).is_some() && !is_private(address);
+    Some(Binding::new(
+        if is_routed { external } else { address },
+        host,
+    ))
 }

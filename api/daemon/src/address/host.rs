@@ -54,6 +54,10 @@ impl Host {
         })
     }
 
+    pub(crate) fn toward_managers(&self) -> Option<IpAddr> {
+        self.toward_managers
+    }
+
     /// Assumes some route to the managers, so that a request can be validated before it's known.
     pub(crate) fn with_unknown_route(mut self) -> Host {
         self.toward_managers
@@ -199,6 +203,15 @@ fn single_candidate<'a>(
 /// Returns true if the address could be reachable from other hosts.
 fn is_reachable(address: &IpAddr) -> bool {
     !address.is_loopback() && !is_link_local(address)
+}
+
+/// Returns true for the ranges that networks behind NAT use.
+pub(super) fn is_private(address: IpAddr) -> bool {
+    match address {
+        // 100.64.0.0/10 is for carrier-grade NAT.
+        IpAddr::V4(address) => address.is_private() || address.to_bits() >> 22 == 0x191,
+        IpAddr::V6(address) => address.is_unique_local(),
+    }
 }
 
 fn is_link_local(address: &IpAddr) -> bool {

@@ -102,6 +102,8 @@ impl Addresses {
             joined if host.find(advertised).is_some() => {
                 // This applies only if the address is on the loopback interface.
                 self.private = joined.map(|joined| once_local(joined.listen, ""));
+                self.engine_advertises_private =
+                    joined.is_some_and(|it| it.advertise != advertised);
                 Binding::at(advertised, Place::External)
             }
             Some(joined) if joined.listen == advertised => once_local(advertised, requested),

@@ -85,7 +85,8 @@ impl Daemon {
                 format!("this host doesn't have {address}, so your network must forward it here")
             });
         shown.notes = external.collect();
-        if let Some(source) = new.other_source(&host).filter(|_| gate.is_some()) {
+        let source = host.toward_managers();
+        if let Some(source) = source.filter(|it| gate.is_some() && new.is_secondary_to(*it)) {
             shown.notes.push(format!(
                 "this host sends container traffic from {source}, which other hosts will drop; add \
                  `--data-path-addr {source}`"
@@ -203,13 +204,6 @@ impl Daemon {
                 ClusterError::InvalidArgument("the listen interface has no address".to_owned())
                     .hint("choose another address with --listen-addr")
             })?;
-            if change.listen_addr.is_some() && !new.has_listen_address() {
-                // With `ip_nonlocal_bind`, the kernel accepts any address.
-                return Err(cannot_listen(
-                    address,
-                    "this host doesn't have that address",
-                ));
-            }
             let is_held = held.is_some_and(|held| held.port() == address.port());
             let port = if is_manager && !is_held {
                 address.port()
@@ -291,7 +285,7 @@ async fn move_manager(
             None => return Ok(Some(NO_LEADER)),
         },
     };
-    let outcome = if was_running {
+    let outcome = if was_running && old.missing(true, false).is_none() {
         local.save_addresses(old, host).map_err(internal)?;
         local.move_manager().await?;
         local.start().await?;

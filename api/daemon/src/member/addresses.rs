@@ -154,10 +154,10 @@ impl LocalManager {
         let is_due = seen.is_stable(&new) || ends_wait;
         let current = if is_due { new } else { old.clone() };
         self.addresses.set(current.clone(), &host);
+        self.move_engine(false);
         if current.manager() != old.manager() || current.engine() != old.engine() {
             let advertise = current.advertise().map(|address| address.ip());
             tracing::info!(?advertise, "this host's addresses have changed");
-            self.move_engine(false);
             self.move_manager().await?;
         }
         let stored = file.clone();

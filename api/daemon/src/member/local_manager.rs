@@ -51,6 +51,8 @@ pub(crate) struct LocalManager {
     manager: ArcSwapOption<Manager>,
     /// Notified when a manager has started.
     started: Notify,
+    /// Notified when the supervisor should try to start the manager without delay.
+    pub(super) start_due: Notify,
     /// Held while a manager starts or stops.
     turn: Mutex<()>,
     /// The error from the last start attempt.
@@ -99,6 +101,7 @@ impl LocalManager {
             key_followed: watch::Sender::new(()),
             manager: ArcSwapOption::empty(),
             started: Notify::new(),
+            start_due: Notify::new(),
             turn: Mutex::default(),
             trouble: SyncMutex::default(),
             addresses: CurrentAddresses::load(context)?,
@@ -191,17 +194,23 @@ impl LocalManager {
         self.start_from_files(&self.stopped).await
     }
 
-    /// Restarts a running manager if its addresses have changed.
+    /// Restarts the manager if its addresses have changed. If it isn't running, the supervisor starts
+    /// it, because it may have to join the Raft group first.
     ///
     /// # Errors
     /// Returns a [`MemberError`] and leaves the manager stopped. The supervisor starts it again.
     pub(crate) async fn move_manager(&self) -> Result<(), MemberError> {
         let _turn = self.turn.lock().await;
         let has_moved = *self.started_with.lock() != self.addresses.get().manager();
-        if self.manager().is_none() || !has_moved {
+        if !has_moved {
             return Ok(());
         }
+        let was_running = self.manager().is_some();
         self.clear().await;
+        if !was_running {
+            self.start_due.notify_one();
+            return Ok(());
+        }
         self.start_from_files(&self.stopped).await
     }
 

@@ -72,6 +72,7 @@ impl Supervisor {
                     }
                     backoff.reset();
                 }
+                () = self.local_manager.start_due.notified() => backoff.reset(),
                 () = tokio::time::sleep(pause) => {}
                 () = self.local_manager.stopped.cancelled() => return,
             }

@@ -242,6 +242,8 @@ impl Daemon {
             warnings.extend(unreachable.map(|other| unreachable_engine(&other)));
             let mut gates = self.context.gate.iter();
             let source = gates.find_map(|gate| gate.status().borrow().other_source);
+            let own = (self.view().local_manager.as_ref()).map(|it| it.addresses.get());
+            let source = source.filter(|it| own.is_some_and(|own| own.is_secondary_to(*it)));
             warnings.extend(source.map(|source| {
                 WarningCode::OverlaySourceDiffers.warning(format!(
                     "this host sends container traffic from {source}, but other hosts accept it \
