@@ -29,6 +29,7 @@ const VOLATILE: &[(&str, &str)] = &[
     ("nodes", "/ManagerStatus/Leader"),
     // Only Waxseal measures clocks.
     ("nodes", "/Clock"),
+    ("nodes", "/AdvertiseAddr"),
 ];
 
 /// The inspect output of every object, by kind and ID. Each container is an object too.
