@@ -49,7 +49,7 @@ impl Gate {
         });
     }
 
-    /// Returns true if the engine has joined with other addresses than these.
+    /// Returns true if the engine joined with addresses that differ from the given ones.
     pub fn uses_other_addresses(&self, addresses: &EngineAddresses) -> bool {
         self.context.has_moved(addresses)
     }
@@ -77,10 +77,11 @@ impl GateRecord {
         self.data_path = text(addresses.data_path);
     }
 
-    /// Returns true if the engine has joined with other addresses than these.
+    /// Returns true if the engine joined with addresses that differ from the given ones.
     fn differs_from(&self, wanted: &EngineAddresses) -> bool {
         self.addresses().is_some_and(|mut joined| {
-            // A daemon before 0.5.0 stored an interface name, but not what the engine made of it.
+            // A daemon before 0.5.0 stored an interface name, but not the address that the engine
+            // resolved it to.
             if joined.data_path.is_none() && !self.data_path.is_empty() {
                 joined.data_path = wanted.data_path.or(Some(joined.listen));
             }
@@ -90,7 +91,7 @@ impl GateRecord {
 }
 
 impl GateContext {
-    /// Returns true if the engine uses other addresses than these. An engine that was taken over
+    /// Returns true if the engine uses different addresses. An engine that was taken over
     /// didn't join through the gate, so only its advertised address is known.
     pub(crate) fn has_moved(&self, wanted: &EngineAddresses) -> bool {
         let advertised = self.status.borrow().advertised;

@@ -12,7 +12,7 @@ const MAX_NEIGHBORS: usize = 256;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Binding {
     pub(super) address: IpAddr,
-    /// The address that was chosen at first. It is different after a replacement.
+    /// The address that was originally chosen. After a replacement, it isn't the current one.
     pub(super) original: IpAddr,
     pub(super) place: Place,
 }

@@ -12,7 +12,7 @@ use super::{
     text::{DEFAULT_PORT, split},
 };
 
-/// Documentation addresses, which only a default route covers.
+/// Addresses reserved for documentation, which match only the default route.
 const ANY_V4: IpAddr = IpAddr::V4(Ipv4Addr::new(198, 51, 100, 1));
 const ANY_V6: IpAddr = IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1));
 
@@ -23,7 +23,7 @@ pub(crate) struct Addresses {
     pub(super) advertise: Setting,
     pub(super) data_path: Setting,
     /// The local address that traffic for an external advertised address arrives at. `None` if the
-    /// listen address says that, or if the advertised address is local.
+    /// listen address already specifies it, or if the advertised address is local.
     pub(super) private: Option<Binding>,
     /// True if the engine advertises its private address instead of the node's external one. It did
     /// that before an upgrade or a takeover, and its peers may be able to reach only that address.
@@ -136,7 +136,8 @@ impl Addresses {
         for binding in bindings.into_iter().chain([&mut new.private]).flatten() {
             *binding = binding.follow(host);
         }
-        // An older daemon left some requests unresolved. If that still fails, they count as missing.
+        // An older daemon left some requests unresolved. If they still can't be resolved, treat
+        // the addresses as missing.
         if new.listen.binding.is_none() {
             let _ = new.choose_listen(host);
         }

@@ -108,11 +108,11 @@ fn describe(requested: &str, binding: Option<&Binding>) -> AddressInUse {
             }
             Place::External => (
                 AddressState::External,
-                "this host has never had the address, as with NAT".to_owned(),
+                "never assigned to this host, which is normal behind NAT".to_owned(),
             ),
             Place::Lost(_) => (
                 AddressState::Missing,
-                "waiting for this host to have the address again".to_owned(),
+                "waiting for the address to return to this host".to_owned(),
             ),
             Place::Present(_) if binding.address != binding.original => (
                 AddressState::Replaced,

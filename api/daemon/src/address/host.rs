@@ -58,7 +58,8 @@ impl Host {
         self.toward_managers
     }
 
-    /// Assumes some route to the managers, so that a request can be validated before it's known.
+    /// Uses a placeholder route to the managers, so that a request can be validated before the
+    /// real route is known.
     pub(crate) fn with_unknown_route(mut self) -> Host {
         self.toward_managers
             .get_or_insert(Ipv4Addr::LOCALHOST.into());

@@ -22,7 +22,7 @@ const RESTART: &str = "restart this node's service containers and disconnect its
 Example: waxseal node address --advertise-addr 203.0.113.7
 
 Run this command on the node. The node keeps its ID, role, and labels, and the
-cluster doesn't need a quorum. If containers have to restart, you are asked first.")]
+cluster doesn't need a quorum. It asks before restarting containers.")]
 #[command(group = clap::ArgGroup::new("change").multiple(true))]
 pub(crate) struct Args {
     /// Address or interface that other nodes use to reach this node; the port is optional
@@ -31,7 +31,7 @@ pub(crate) struct Args {
     /// Address or interface that a manager listens on, or 0.0.0.0 for all; the port is optional
     #[arg(long, value_name = "ADDRESS", group = "change")]
     listen_addr: Option<String>,
-    /// Address or interface for container traffic, or an empty value for the advertised address
+    /// Address or interface for container traffic; pass an empty value to use the advertised one
     #[arg(long, value_name = "ADDRESS", group = "change")]
     data_path_addr: Option<String>,
     /// Don't ask for confirmation, even if containers have to restart
@@ -81,7 +81,8 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
             shown(&plan.advertise.address)
         ));
     }
-    // A script can't read the notes, and they don't describe certain harm.
+    // Notes describe only possible problems, and a script can't read them, so they trigger a
+    // prompt only on a terminal.
     if plan.restarts_containers || (!plan.notes.is_empty() && io::stdin().is_terminal()) {
         input::confirm("Continue?", args.yes)?;
     }
