@@ -29,6 +29,7 @@ const VOLATILE: &[(&str, &str)] = &[
     ("nodes", "/ManagerStatus/Leader"),
     // Only Waxseal measures clocks.
     ("nodes", "/Clock"),
+    // Only Waxseal reports this field.
     ("nodes", "/AdvertiseAddr"),
 ];
 

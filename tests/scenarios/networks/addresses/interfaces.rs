@@ -120,6 +120,33 @@ fn a_lost_floating_address_is_not_replaced_by_the_hosts_own() -> Result<()> {
 
 #[test]
 #[ignore = "needs root and Docker Engine; run tests/run"]
+fn a_secondary_address_is_reported_until_it_has_a_data_path() -> Result<()> {
+    scenario("secondary-address", |scene| {
+        let switch = Switch::new(scene, 2)?;
+        let (primary, secondary) = (switch.address(1), floating_address(1));
+        let line = format!("ip address add {secondary}/24 dev eth0");
+        switch.space(1).shell(&line)?;
+        let members = vec![
+            Member::new("manager", switch.address(0).to_string()),
+            Member::new("worker", secondary),
+        ];
+        let mut cluster = Cluster::start(scene, switch, members)?;
+        let worker = &cluster.swarm.managers.nodes[1];
+        let advice = format!("--data-path-addr {primary}");
+        eventually("the source is reported", Duration::from_secs(150), || {
+            let found = worker.engine.get("/waxseal/v1/findings")?.to_string();
+            ensure!(found.contains("overlay_source_differs"), "{found}");
+            ensure!(found.contains(&advice), "{found}");
+            Ok(())
+        })?;
+        change(worker, &format!("{advice} --yes"))?;
+        cluster.overlay_works()?;
+        cluster.doctor_finds_only(&[])
+    })
+}
+
+#[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
 fn a_cluster_works_with_only_ipv6() -> Result<()> {
     scenario("ipv6", |scene| {
         let switch = Switch::new(scene, 2)?;
