@@ -201,6 +201,10 @@ impl Replica {
         let leader = self.leader.borrow().clone();
         match leader {
             Leader::Me { .. } => {
+                // A manager can win an election without accepting a single connection.
+                if !self.is_reached_at_own_address().await {
+                    return Err("no other manager can reach that address".to_owned());
+                }
                 let set = self.set_address(self.me.raft_id, self.me.member()).await;
                 set.map_err(|error| error.to_string())
             }

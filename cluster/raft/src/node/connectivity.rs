@@ -72,6 +72,19 @@ impl RaftNode {
         timeout(QUORUM_CHECK_TIMEOUT, calls).await.unwrap_or(false)
     }
 
+    /// Tells the other voters this manager's address. Returns true if one of them can call it there,
+    /// or if there are none.
+    pub async fn is_reached_at_own_address(&self) -> bool {
+        let others = self.with_quorum(|quorum| quorum.other_voters());
+        let ask = |voter| async move {
+            self.probe(voter).await.is_ok()
+                && (self.request_reach(voter).await)
+                    .is_some_and(|(_, report)| report.voters.contains(&self.me.raft_id))
+        };
+        let answers = FuturesUnordered::from_iter(others.into_iter().map(ask));
+        answers.is_empty() || answers.any(ready).await
+    }
+
     /// Calls the other voters concurrently, and yields each one that responds.
     fn call_voters(&self) -> impl Stream<Item = RaftId> {
         let call = move |voter| async move {
