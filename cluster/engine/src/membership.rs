@@ -295,12 +295,13 @@ fn unreachable(error: &DockerError) -> String {
 
 impl GateContext {
     pub(crate) fn forget_engine(&self) {
+        // Do this first, or a caller that waits for the engine to rejoin would think that it has.
+        self.set_advertised(None);
         self.change_record(|record| {
             record.node_id.clear();
             record.engine_address.clear();
             record.public_address.clear();
         });
-        self.set_advertised(None);
         self.status.send_modify(|status| status.other_source = None);
         *self.keys_given.lock() = None;
         self.statuses.clear();

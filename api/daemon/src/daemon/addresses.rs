@@ -129,8 +129,8 @@ impl Daemon {
         local.move_engine(moved_engine.is_some());
         if let Some((gate, addresses)) = moved_engine {
             let has_joined = || {
-                let status = gate.status().borrow().clone();
-                status.advertised.is_some() && !gate.uses_other_addresses(&addresses)
+                !gate.uses_other_addresses(&addresses)
+                    && gate.status().borrow().advertised.is_some()
             };
             if !wait_until(ENGINE_TIMEOUT, has_joined).await {
                 let text = "the addresses have changed, but this host's Docker Engine hasn't \
@@ -257,7 +257,8 @@ async fn move_manager(
             && new.advertise() != old.advertise()
             && is_only_way_in(local)
         {
-            // The other nodes can learn the new address only at the old one.
+            // Keep listening on the old address for now, because the other nodes must connect to
+            // it to learn the new address.
             local.addresses.set(new.listening_like(&old), host);
             if local.move_manager().await.is_ok() {
                 sleep(ANNOUNCE_TIME).await;
