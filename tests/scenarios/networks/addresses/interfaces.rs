@@ -130,7 +130,7 @@ fn a_secondary_address_is_reported_until_it_has_a_data_path() -> Result<()> {
             Member::new("manager", switch.address(0).to_string()),
             Member::new("worker", secondary),
         ];
-        let mut cluster = Cluster::start(scene, switch, members)?;
+        let cluster = Cluster::start(scene, switch, members)?;
         let worker = &cluster.swarm.managers.nodes[1];
         let advice = format!("--data-path-addr {primary}");
         eventually("the source is reported", Duration::from_secs(150), || {
