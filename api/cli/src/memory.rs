@@ -1,4 +1,4 @@
-//! The global allocator, which wipes freed memory and keeps unused buffer pages out of RAM.
+//! The global allocator, which wipes freed memory, and the limits on how much memory stays in use.
 
 use std::{
     alloc::{GlobalAlloc, Layout, System},
@@ -7,16 +7,10 @@ use std::{
 };
 
 use rustix::{
-    mm::{Advice, MlockAllFlags, madvise, mlockall},
+    mm::{MlockAllFlags, mlockall},
     process::{Resource, Rlimit, getrlimit, setrlimit},
 };
 use zeroizing_alloc::ZeroAlloc;
-
-/// Size of the write buffer that HTTP/2 reserves for each connection (`DEFAULT_BUFFER_CAPACITY` in
-/// h2 0.4). An idle session uses only a few hundred bytes, and there may be thousands of sessions.
-const WRITE_BUFFER_BYTES: usize = 16 * 1024;
-/// Assumed page size. With larger pages, `madvise` fails harmlessly.
-const PAGE_BYTES: usize = 4096;
 
 /// How often freed memory is returned to the system.
 const TRIM_INTERVAL: Duration = Duration::from_secs(10);
@@ -24,10 +18,10 @@ const TRIM_INTERVAL: Duration = Duration::from_secs(10);
 /// Allocator that wipes freed memory, because secrets pass through libraries that don't.
 ///
 /// Its methods aren't inlined, because a copy at every call would add megabytes of code.
-pub struct Memory(ZeroAlloc<LazyPages<System>>);
+pub struct Memory(ZeroAlloc<System>);
 
 /// The global allocator for the binaries.
-pub const MEMORY: Memory = Memory(ZeroAlloc(LazyPages(System)));
+pub const MEMORY: Memory = Memory(ZeroAlloc(System));
 
 #[expect(unsafe_code, reason = "implementing an allocator requires it")]
 // SAFETY: every call is passed to the inner allocator unchanged. The default `realloc` calls
@@ -46,42 +40,6 @@ unsafe impl GlobalAlloc for Memory {
     }
 
     #[inline(never)]
-    unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
-        // SAFETY: the caller upholds the `GlobalAlloc` contract.
-        unsafe { self.0.alloc_zeroed(layout) }
-    }
-}
-
-/// An allocator whose 16 KiB blocks aren't backed by pages until they are first written.
-///
-/// These blocks usually reuse freed memory that is still resident. Without this wrapper, three of a
-/// block's four pages would stay resident but unused for the lifetime of the connection.
-#[derive(Debug)]
-struct LazyPages<A>(A);
-
-#[expect(unsafe_code, reason = "implementing an allocator requires it")]
-// SAFETY: every block is passed to and from the inner allocator unchanged, and its contents are
-// undefined until its owner writes to it.
-unsafe impl<A: GlobalAlloc> GlobalAlloc for LazyPages<A> {
-    unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        // SAFETY: the caller upholds the `GlobalAlloc` contract.
-        let block = unsafe { self.0.alloc(layout) };
-        if layout.size() == WRITE_BUFFER_BYTES && !block.is_null() {
-            let before = block.addr().next_multiple_of(PAGE_BYTES) - block.addr();
-            let pages = (WRITE_BUFFER_BYTES - before) / PAGE_BYTES * PAGE_BYTES;
-            // If this fails, such as for locked memory, the pages simply stay resident.
-            // SAFETY: the pages are inside the block, which has no other owner and hasn't been
-            // returned yet. After the call, they read as zeros.
-            let _ = unsafe { madvise(block.add(before).cast(), pages, Advice::LinuxDontNeed) };
-        }
-        block
-    }
-
-    unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
-        // SAFETY: the caller upholds the `GlobalAlloc` contract.
-        unsafe { self.0.dealloc(block, layout) };
-    }
-
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
         // SAFETY: the caller upholds the `GlobalAlloc` contract.
         unsafe { self.0.alloc_zeroed(layout) }
@@ -174,53 +132,3 @@ fn trim() {
 
 #[cfg(not(target_env = "gnu"))]
 fn trim() {}
-
-#[cfg(test)]
-mod tests {
-    use std::{fs::File, os::unix::fs::FileExt};
-
-    use super::*;
-
-    /// Returns the number of full pages in a block, and how many of them are resident or swapped
-    /// out.
-    fn pages(block: *const u8) -> (usize, usize) {
-        let first = block.addr().div_ceil(PAGE_BYTES);
-        let end = (block.addr() + WRITE_BUFFER_BYTES) / PAGE_BYTES;
-        let map = File::open("/proc/self/pagemap").unwrap();
-        let there = (first..end).filter(|page| {
-            let mut entry = [0; 8];
-            map.read_exact_at(&mut entry, *page as u64 * 8).unwrap();
-            // The page is resident or swapped out.
-            u64::from_ne_bytes(entry) >> 62 != 0
-        });
-        (end - first, there.count())
-    }
-
-    #[test]
-    #[expect(unsafe_code, reason = "calls the allocator directly")]
-    fn reserved_buffers_occupy_no_page_before_a_write() {
-        let layout = Layout::from_size_align(WRITE_BUFFER_BYTES, 1).unwrap();
-        // SAFETY: each block is freed exactly once, with the allocator and layout that allocated
-        // it, and is only written to before it is freed.
-        unsafe {
-            // Dirty some memory and free it, so that the next blocks reuse it.
-            let used: Vec<_> = (0..8).map(|_| System.alloc(layout)).collect();
-            for block in used {
-                block.write_bytes(1, WRITE_BUFFER_BYTES);
-                let (whole, there) = pages(block);
-                assert_eq!(whole, there);
-                System.dealloc(block, layout);
-            }
-            let memory = LazyPages(System);
-            let blocks: Vec<_> = (0..16).map(|_| memory.alloc(layout)).collect();
-            for block in blocks {
-                let (whole, there) = pages(block);
-                assert!(whole >= 3);
-                assert_eq!(there, 0);
-                block.write_bytes(1, WRITE_BUFFER_BYTES);
-                assert_eq!(pages(block), (whole, whole));
-                memory.dealloc(block, layout);
-            }
-        }
-    }
-}

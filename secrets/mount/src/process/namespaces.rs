@@ -71,7 +71,8 @@ fn loopback_up() -> io::Result<()> {
     // SAFETY: `ifreq` holds only a name and integers, so all zeros is a valid value.
     let mut request: libc::ifreq = unsafe { mem::zeroed() };
     for (to, from) in request.ifr_name.iter_mut().zip(b"lo") {
-        *to = from.cast_signed();
+        // `c_char` is signed on x86-64, but not on arm64.
+        *to = libc::c_char::from_ne_bytes([*from]);
     }
     request.ifr_ifru.ifru_flags = (libc::IFF_UP | libc::IFF_RUNNING) as libc::c_short;
     // SAFETY: SIOCSIFFLAGS reads one `ifreq`, which outlives the call.
