@@ -75,10 +75,13 @@ pub(super) fn write_all(files: &[Rewrite<'_>]) -> Result<(), ChangeError> {
             .map_err(step("reserve memory for a file"))?;
     }
     // Write from a helper process, so that killing the daemon can't leave a half-written file.
-    let written = survive(|| {
+    let work = || {
         let mut files = files.iter();
         files.try_for_each(|rewrite| write(rewrite.file.as_fd(), rewrite.data))
-    });
+    };
+    // SAFETY: `write` only makes system calls. It has no buffers on the stack, and its errors don't
+    // allocate.
+    let written = unsafe { survive(work) };
     written.flatten().map_err(step("write a file"))
 }
 

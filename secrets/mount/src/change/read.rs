@@ -57,7 +57,7 @@ pub(super) fn read(file: &VerifiedFile) -> io::Result<Zeroizing<Vec<u8>>> {
         return Err(io::ErrorKind::FileTooLarge.into());
     }
     let mut content = Zeroizing::new(vec![0; size as usize]);
-    let mapping = Mapping::new(file.as_fd(), content.len(), false);
+    let mapping = Mapping::new(file.as_fd(), content.len());
     let copied = mapping.and_then(|mapping| mapping.copy_to(&mut content));
     // This may be the only copy of the value, so a read that counts is better than a failure.
     if copied.is_err() || file.metadata()?.len() != size {

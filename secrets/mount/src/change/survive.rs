@@ -16,9 +16,11 @@ struct Job<F, T> {
 
 /// Runs `work` in a child process that shares this process's memory, and waits for it to exit.
 ///
-/// `work` may only make system calls. If this process were killed while one of its other threads
-/// was allocating, an allocation in `work` would block forever.
-pub(super) fn survive<F: FnOnce() -> T, T>(work: F) -> io::Result<T> {
+/// # Safety
+/// `work` runs on a 64 KiB stack without a guard page, so it must need far less than that. It may
+/// only make system calls, and must not panic. If this process were killed while one of its other
+/// threads was allocating, an allocation in `work` would block forever.
+pub(super) unsafe fn survive<F: FnOnce() -> T, T>(work: F) -> io::Result<T> {
     let mut job = Job {
         work: Some(work),
         done: None,
@@ -37,8 +39,8 @@ pub(super) fn survive<F: FnOnce() -> T, T>(work: F) -> io::Result<T> {
     //    either.
     let flags = libc::CLONE_VM | libc::CLONE_VFORK;
     let top = stack.as_mut_ptr_range().end.cast::<c_void>();
-    // SAFETY: the stack is aligned and fits a few system calls, and `job` has the type `run`
-    // expects.
+    // SAFETY: the stack is aligned, the caller guarantees that `work` fits on it, and `job` has the
+    // type that `run` expects.
     let pid = unsafe { libc::clone(run::<F, T>, top, flags, ptr::from_mut(&mut job).cast()) };
     let started = match pid {
         -1 => Err(io::Error::last_os_error()),
@@ -74,10 +76,12 @@ mod tests {
     fn the_result_comes_back_from_another_process() {
         let own = rustix::process::getpid();
         let mut changed = 0;
-        let pid = survive(|| {
+        let work = || {
             changed = 7;
             rustix::process::getpid()
-        });
+        };
+        // SAFETY: `work` makes one system call.
+        let pid = unsafe { survive(work) };
         assert_ne!(pid.ok(), Some(own));
         assert_eq!(changed, 7);
     }

@@ -5,8 +5,10 @@
 //! namespace, and the kernel frees the memory when the last of them is gone.
 
 use std::collections::BTreeSet;
+use std::fs::File;
 use std::io::{self, Write};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{Gid, Mode, OFlags, Uid, fchmod, fchown, mkdirat, openat};
@@ -197,8 +199,8 @@ fn write_file(
 /// Allocates the file's pages and locks them before writing.
 fn fill_locked(file: BorrowedFd<'_>, data: &[u8]) -> io::Result<Mapping> {
     rustix::fs::ftruncate(file, data.len() as u64)?;
-    let mut mapping = Mapping::locked(file, data.len(), true)?;
-    mapping.fill(data);
+    let mapping = Mapping::locked(file, data.len())?;
+    File::from(file.try_clone_to_owned()?).write_all_at(data, 0)?;
     Ok(mapping)
 }
 

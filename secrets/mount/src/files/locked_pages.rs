@@ -25,7 +25,7 @@ pub fn lock_memory(buffer: &mut [u8]) -> io::Result<()> {
     Ok(unsafe { mlock(buffer.as_mut_ptr().cast(), buffer.len()) }?)
 }
 
-/// A shared file mapping. It is unmapped on drop.
+/// A shared file mapping that only the kernel accesses. It is unmapped on drop.
 #[derive(Debug)]
 pub(crate) struct Mapping {
     start: *mut c_void,
@@ -33,20 +33,17 @@ pub(crate) struct Mapping {
 }
 
 impl Mapping {
-    /// Maps `len` bytes of a file, optionally for writing. `len` must not be 0.
-    pub(crate) fn new(file: BorrowedFd<'_>, len: usize, writable: bool) -> io::Result<Self> {
-        let mut protection = ProtFlags::READ;
-        if writable {
-            protection |= ProtFlags::WRITE;
-        }
+    /// Maps `len` bytes of a file for reading. `len` must not be 0.
+    pub(crate) fn new(file: BorrowedFd<'_>, len: usize) -> io::Result<Self> {
+        let protection = ProtFlags::READ;
         // SAFETY: the kernel chooses the address, so no other memory is affected.
         let start = unsafe { mmap(ptr::null_mut(), len, protection, MapFlags::SHARED, file, 0) }?;
         Ok(Self { start, len })
     }
 
     /// Like [`new`](Self::new), but also locks the pages.
-    pub(crate) fn locked(file: BorrowedFd<'_>, len: usize, writable: bool) -> io::Result<Self> {
-        let mapping = Self::new(file, len, writable)?;
+    pub(crate) fn locked(file: BorrowedFd<'_>, len: usize) -> io::Result<Self> {
+        let mapping = Self::new(file, len)?;
         // SAFETY: the range belongs to this mapping.
         unsafe { mlock(mapping.start, len) }?;
         Ok(mapping)
@@ -56,14 +53,6 @@ impl Mapping {
     /// file causes an error instead of `SIGBUS`.
     pub(crate) fn copy_to(&self, buffer: &mut [u8]) -> io::Result<()> {
         File::open("/proc/self/mem")?.read_exact_at(buffer, self.start.addr() as u64)
-    }
-
-    /// Copies `data` to the start of the mapping.
-    pub(crate) fn fill(&mut self, data: &[u8]) {
-        let len = data.len().min(self.len);
-        // SAFETY: `start` is valid for `self.len` bytes that only this mapping owns, callers fill
-        // only writable mappings, and a new mapping can't overlap `data`.
-        unsafe { ptr::copy_nonoverlapping(data.as_ptr(), self.start.cast(), len) };
     }
 }
 
@@ -117,8 +106,7 @@ impl LockedPages {
         let size = rustix::fs::fstat(&file)?.st_size;
         let len = usize::try_from(size).map_err(|_| io::ErrorKind::FileTooLarge)?;
         if len > 0 {
-            self.mappings
-                .push(Mapping::locked(file.as_fd(), len, false)?);
+            self.mappings.push(Mapping::locked(file.as_fd(), len)?);
         }
         Ok(())
     }

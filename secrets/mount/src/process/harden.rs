@@ -57,7 +57,8 @@ pub fn no_new_privileges() -> io::Result<()> {
 /// # Errors
 /// Returns the OS error if the call fails, as it does before Linux 5.11.
 pub fn close_on_exec() -> io::Result<()> {
-    close_range(libc::CLOSE_RANGE_CLOEXEC)
+    // SAFETY: with this flag, the call doesn't close anything.
+    unsafe { close_range(libc::CLOSE_RANGE_CLOEXEC) }
 }
 
 /// Closes every descriptor except 0–2.
@@ -68,7 +69,8 @@ pub fn close_on_exec() -> io::Result<()> {
 /// # Errors
 /// Returns the OS error if the call fails, as it does before Linux 5.9.
 pub unsafe fn close_inherited() -> io::Result<()> {
-    close_range(0)
+    // SAFETY: the caller guarantees that nothing owns these descriptors.
+    unsafe { close_range(0) }
 }
 
 /// Redirects descriptors 0–2 to `/dev/null`.
@@ -87,8 +89,12 @@ pub fn null_stdio() -> io::Result<()> {
     Ok(())
 }
 
-fn close_range(flags: u32) -> io::Result<()> {
-    // SAFETY: the call takes only integer arguments. Callers ensure that closing is safe.
+/// Applies `close_range(2)` to every descriptor except 0–2.
+///
+/// # Safety
+/// Unless `flags` has `CLOSE_RANGE_CLOEXEC`, no value in this process may own such a descriptor.
+unsafe fn close_range(flags: u32) -> io::Result<()> {
+    // SAFETY: the call takes only integer arguments, and the caller guarantees the rest.
     let response = unsafe { libc::syscall(libc::SYS_close_range, 3u32, u32::MAX, flags) };
     if response == 0 {
         Ok(())
