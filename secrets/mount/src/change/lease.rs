@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use rustix::fs::{FallocateFlags, fallocate, fstat, ftruncate};
 use rustix::io::{Errno, pwrite};
+use rustix::process::{dumpable_behavior, set_dumpable_behavior};
 
 use super::error::{ChangeError, step};
 use super::survive::survive;
@@ -59,7 +60,25 @@ impl Drop for Leases<'_> {
     }
 }
 
+/// Takes or releases a lease. Root in a user namespace, as in an unprivileged LXC container, can do
+/// that only for its own files, so this thread then briefly acts as the file's owner.
 fn set_lease(file: BorrowedFd<'_>, kind: i32) -> Result<(), Errno> {
+    match try_set_lease(file, kind) {
+        Err(Errno::ACCESS) => {}
+        done => return done,
+    }
+    let (owner, dumpable) = (fstat(file)?.st_uid, dumpable_behavior()?);
+    // SAFETY: the call takes only an integer, and it affects only this thread.
+    let own = unsafe { libc::setfsuid(owner) };
+    let done = try_set_lease(file, kind);
+    // SAFETY: the same as above.
+    unsafe { libc::setfsuid(own.cast_unsigned()) };
+    // A change of user resets this to the host's setting, which may allow core dumps.
+    set_dumpable_behavior(dumpable)?;
+    done
+}
+
+fn try_set_lease(file: BorrowedFd<'_>, kind: i32) -> Result<(), Errno> {
     // SAFETY: the call takes only integer arguments, and the descriptor is open.
     match unsafe { libc::fcntl(file.as_raw_fd(), libc::F_SETLEASE, kind) } {
         -1 => Err(Errno::from_io_error(&io::Error::last_os_error()).unwrap_or(Errno::IO)),
