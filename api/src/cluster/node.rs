@@ -354,6 +354,8 @@ pub struct ManagerGroup {
     pub leader: Option<String>,
     /// The number of log entries that have not been applied yet, if known.
     pub lag: Option<u64>,
+    /// The node IDs of the managers whose disks are slow.
+    pub slow_disks: Vec<String>,
     /// Warnings about the managers' Raft logs and disks, each with a suggested fix.
     pub warnings: Vec<Warning>,
 }

@@ -3,6 +3,8 @@
 use waxseal_api_types::{WarningCode as Code, findings::Finding};
 use waxseal_cluster::State;
 
+use waxseal_cluster::trust::unlock_key::name_or_id;
+
 use super::{Inputs, Reach, Refine, finding, is_about_reporter, next_steps, node_subject, subject};
 use crate::cluster::{LocalNodeState, Warning};
 
@@ -13,7 +15,7 @@ pub(super) fn findings(inputs: &Inputs, cluster: Option<&State>) -> Vec<Finding>
     let has_cause = lacks_quorum || inputs.local.is_rejected;
     let warnings = warnings.filter(|warning| warning.code != Code::NoSession || !has_cause);
     let warnings = warnings.map(|warning| from_warning(inputs, cluster, warning));
-    state(inputs).into_iter().chain(warnings).collect()
+    state(inputs, cluster).into_iter().chain(warnings).collect()
 }
 
 fn from_warning(inputs: &Inputs, cluster: Option<&State>, warning: &Warning) -> Finding {
@@ -60,7 +62,7 @@ fn with_next_steps(inputs: &Inputs, finding: Finding) -> Finding {
     }
 }
 
-fn state(inputs: &Inputs) -> Option<Finding> {
+fn state(inputs: &Inputs, cluster: Option<&State>) -> Option<Finding> {
     let (local, group, name) = (&inputs.local, inputs.group.as_ref(), &inputs.hostname);
     let is_explained = local.has_warning(Code::NoSession) && inputs.is_admin();
     let (code, text) = match (local.state, group) {
@@ -115,13 +117,31 @@ fn state(inputs: &Inputs) -> Option<Finding> {
             "ask an administrator to run waxseal doctor on {name}"
         ))
     } else if code == Code::NoQuorum && local.situation.is_none() && has_running_majority(inputs) {
-        found.fix(
-            "enough managers are running, so check again in a moment; if there is still no leader, \
-             run waxseal status on each manager, and check the network between them",
-        )
+        found.fix(election_fix(inputs, cluster))
     } else {
         with_next_steps(inputs, found)
     })
+}
+
+/// Returns the fix for managers that are running but have no leader.
+fn election_fix(inputs: &Inputs, cluster: Option<&State>) -> String {
+    let name = |id: &String| {
+        let node = cluster.and_then(|state| state.node(id));
+        node.map_or_else(|| id.clone(), |node| name_or_id(node).to_owned())
+    };
+    let slow = inputs.group.iter().flat_map(|group| &group.slow_disks);
+    let mut slow: Vec<_> = slow.map(name).collect();
+    slow.sort();
+    if slow.is_empty() {
+        return "enough managers are running, so check again in a moment; if there is still no \
+                leader, run waxseal status on each manager, and check the network between them"
+            .to_owned();
+    }
+    format!(
+        "enough managers are running, but slow disks on {} delay the election; reduce the load on \
+         those disks, or use faster ones",
+        slow.join(", ")
+    )
 }
 
 fn has_running_majority(inputs: &Inputs) -> bool {

@@ -2413,6 +2413,9 @@ pub struct BeatResponse {
     /// the result of the empty Append; since 0.4.0
     #[prost(message, optional, tag = "5")]
     pub append: ::core::option::Option<AppendResponse>,
+    /// How long the callee expects a disk sync to take, or 0 if it doesn't know. Since 0.5.0.
+    #[prost(uint64, tag = "6")]
+    pub sync_micros: u64,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct SnapshotBegin {
@@ -2523,6 +2526,9 @@ pub struct ProbeResponse {
     /// The sequence number after the newest audit record that the callee lacks, or 0 if it has all.
     #[prost(uint64, tag = "13")]
     pub audit_gap_end: u64,
+    /// the same as in BeatResponse
+    #[prost(uint64, tag = "14")]
+    pub sync_micros: u64,
     /// The callee started from a copy of its data directory, or from a shortened log.
     #[prost(bool, tag = "340")]
     pub is_copy: bool,

@@ -232,6 +232,7 @@ async fn the_raft_group_is_shown_with_and_without_a_leader() {
         writable: true,
     };
     let mut group = ManagerGroup {
+        slow_disks: Vec::new(),
         members: vec![
             member(1, &own, true),
             member(2, "other", true),

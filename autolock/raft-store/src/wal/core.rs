@@ -266,7 +266,14 @@ impl Core {
     pub(crate) fn save_vote(&self, vote: Vote, done: Done) -> Result<(), StoreError> {
         let mut state = self.lock();
         self.check_writable(&state)?;
-        state.vote = Some(vote);
+        let former = state.vote.replace(vote);
+        // Raft's safety depends only on the term and the candidate. Syncing the news that the
+        // candidate has won would block the first heartbeats, so that a slow disk never got a leader.
+        if former.is_some_and(|former| former.leader_id == vote.leader_id) {
+            self.send(Op::Elected(vote.into()))?;
+            done(Ok(()));
+            return Ok(());
+        }
         self.send(Op::Vote {
             vote: vote.into(),
             done,

@@ -302,6 +302,15 @@ impl<C: StoreConfig> LogStore<C> {
         self.core.progress.latency.median()
     }
 
+    /// Returns how long the next sync is likely to take at worst, or `None` before the first write.
+    /// Unlike the median, this rises as soon as the disk slows down.
+    pub fn expected_sync_latency(&self) -> Option<Duration> {
+        let latency = &self.core.progress.latency;
+        // A write of the vote file has two syncs.
+        let current = self.current_write_time().map(|time| time / 2);
+        latency.median().max(latency.last()).max(current)
+    }
+
     /// Returns how long the write in progress has taken so far, or `None` if there is none.
     pub fn current_write_time(&self) -> Option<Duration> {
         self.core.progress.busy_since.lock().map(|at| at.elapsed())

@@ -23,6 +23,15 @@ impl WriteLatency {
         self.latest[slot].store(micros, Ordering::Relaxed);
     }
 
+    /// Returns the duration of the last write.
+    pub(crate) fn last(&self) -> Option<Duration> {
+        let last = self.next.load(Ordering::Relaxed).checked_sub(1)?;
+        let slot = usize::try_from(last % SAMPLES as u64).ok()?;
+        Some(Duration::from_micros(
+            self.latest[slot].load(Ordering::Relaxed),
+        ))
+    }
+
     pub(crate) fn median(&self) -> Option<Duration> {
         let latest = self
             .latest

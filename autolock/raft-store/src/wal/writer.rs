@@ -60,6 +60,8 @@ pub(crate) enum Op {
     },
     /// Set the leader history, which is saved with the next write to the vote file.
     Leaders(Vec<DiskLogId>),
+    /// Replace the saved vote with one for the same candidate, at the next write of the vote file.
+    Elected(DiskVote),
     /// Record that the log contains every entry that this manager has acknowledged.
     Trust { done: Done },
     /// Save or clear the cause of a recovery that the cluster hasn't recorded yet.
@@ -212,6 +214,7 @@ impl Writer {
                 writer.state.vote = Some(vote);
                 writer.save_state()
             })),
+            Op::Elected(vote) => self.state.vote = Some(vote),
             Op::Leaders(leaders) => self.state.leaders = leaders,
             Op::Unrecorded { cause, done } => done(self.run_unless_failed(|writer| {
                 writer.state.unrecorded = cause;
@@ -261,7 +264,10 @@ impl Writer {
         while let Some((_, below)) = self.committed.pop_front_if(|(at, _)| is_old(*at)) {
             self.state.settled = self.state.settled.max(below.saturating_sub(1));
         }
-        self.vote_file.save(&mut self.state)
+        self.vote_file.save(&mut self.state)?;
+        // The file has two slots. During an election, these are the only writes.
+        self.progress.latency.record(now.elapsed() / 2);
+        Ok(())
     }
 
     /// Runs `work` unless the log has failed. After a failed sync, the disk contents are unknown.

@@ -22,6 +22,8 @@ struct State {
     /// The last time that this manager was the leader or heard from one.
     led_at: Option<Instant>,
     responded_at: BTreeMap<RaftId, Instant>,
+    /// How long each member expects a disk sync to take. Members before 0.5.0 don't report that.
+    sync_latency: BTreeMap<RaftId, Duration>,
     /// When each follower last forwarded a request, by node ID.
     forwarded_at: BTreeMap<String, Instant>,
     /// Each member's last log entry, as reported by leaders.
@@ -52,6 +54,19 @@ impl Contacts {
 
     pub(crate) fn record_response(&self, member: RaftId) {
         self.0.lock().responded_at.insert(member, Instant::now());
+    }
+
+    /// Records a member's expected sync time. 0 means that it didn't report one.
+    pub(crate) fn record_sync_latency(&self, member: RaftId, micros: u64) {
+        let known = &mut self.0.lock().sync_latency;
+        match micros {
+            0 => known.remove(&member),
+            _ => known.insert(member, Duration::from_micros(micros)),
+        };
+    }
+
+    pub(crate) fn sync_latency(&self, member: RaftId) -> Option<Duration> {
+        self.0.lock().sync_latency.get(&member).copied()
     }
 
     /// Records that a follower forwarded a request, and so may be waiting for a commit.
@@ -107,6 +122,7 @@ impl Contacts {
     pub(crate) fn retain(&self, members: &[RaftId]) {
         let mut state = self.0.lock();
         state.matched.retain(|id, _| members.contains(id));
+        state.sync_latency.retain(|id, _| members.contains(id));
         state.responded_at.retain(|id, _| members.contains(id));
     }
 }

@@ -257,6 +257,27 @@ impl Group {
         self.log.current_write_time() > Some(STALLED_DISK_THRESHOLD)
     }
 
+    /// Returns how long this manager expects a sync to take, as it tells the other members.
+    pub(crate) fn sync_micros(&self) -> u64 {
+        let latency = self.log.expected_sync_latency().unwrap_or_default();
+        latency.as_micros().try_into().unwrap_or(u64::MAX)
+    }
+
+    /// Returns the node IDs of the members whose disks were slow at their last report.
+    pub fn slow_disks(&self) -> Vec<String> {
+        let is_slow = |raft_id: RaftId| {
+            let latency = if raft_id == self.me.raft_id {
+                self.log.expected_sync_latency()
+            } else {
+                self.contacts.sync_latency(raft_id)
+            };
+            latency > Some(SLOW_DISK_THRESHOLD)
+        };
+        let members = self.peers.members().into_iter();
+        let slow = members.filter(|(raft_id, _)| is_slow(*raft_id));
+        slow.map(|(_, member)| member.node_id).collect()
+    }
+
     /// Returns true if a write to this manager's log is stuck.
     pub fn has_hung_disk(&self) -> bool {
         self.log.current_write_time() > Some(HUNG_DISK_THRESHOLD)
@@ -345,7 +366,11 @@ impl Group {
             self.record_reply(member, &channel, response).await;
         }
         match response {
-            Ok(Ok(response)) => Ok(response.into_inner()),
+            Ok(Ok(response)) => {
+                let response = response.into_inner();
+                (self.contacts).record_sync_latency(member, response.sync_micros);
+                Ok(response)
+            }
             Ok(Err(status)) => {
                 self.hosts.record_refusal(&status);
                 Err(PeerError::Unreachable(status.message().to_owned()))

@@ -25,6 +25,9 @@ use crate::{
 
 /// Timeout for a member to write to its disk and respond.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Timeout for a vote, which needs two syncs and may wait for a rival's two. It's long enough for any
+/// disk that can commit, and it delays nothing, because openraft starts new elections meanwhile.
+const VOTE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Entries get enough additional time to cross a link of this speed.
 const MIN_BYTES_PER_MILLISECOND: u64 = 50;
 
@@ -98,6 +101,7 @@ impl Target {
         let beat = |channel: ManagerChannel| async move { channel.raft().beat(request).await };
         let response = self.call(FOLLOWER_LEASE, beat).await?;
         group.conditions.record_own(self.id, &response.conditions);
+        (group.contacts).record_sync_latency(self.id, response.sync_micros);
         if let Some(theirs) = response.time.as_ref().and_then(date_time) {
             group
                 .clocks
@@ -144,7 +148,7 @@ impl Target {
     ) -> Result<VoteResponse<TypeConfig>, Status> {
         let request = codec::vote_request_out(self.header(), rpc);
         let vote = |channel: ManagerChannel| async move { channel.raft().vote(request).await };
-        codec::vote_response_in(self.call(WRITE_TIMEOUT, vote).await?)
+        codec::vote_response_in(self.call(VOTE_TIMEOUT, vote).await?)
     }
 
     pub(super) async fn poll(

@@ -147,14 +147,6 @@ impl RaftNode {
         survey.better_than(me, candidates.map(|member| member.raft_id))
     }
 
-    /// Returns true if the other voters that respond all report a slow disk.
-    pub(super) async fn are_other_disks_slow(&self) -> bool {
-        let others = self.with_quorum(|quorum| quorum.other_voters());
-        let reports = join_all(others.into_iter().map(|voter| self.request_reach(voter))).await;
-        let mut reports = reports.into_iter().flatten().peekable();
-        reports.peek().is_some() && reports.all(|(_, report)| report.slow_disk)
-    }
-
     async fn request_reach(&self, voter: RaftId) -> Option<(RaftId, ReachResponse)> {
         let requesting = async {
             let channel = self.peers.channel(voter, Lane::Control).await.ok()?;

@@ -13,7 +13,7 @@ use waxseal_raft_store::StoredMembership;
 
 use crate::{
     group::CLOCK_WARNING,
-    node::RaftNode,
+    node::{RaftNode, transfer::Successor},
     ticks::next_tick,
     timing::{FOLLOWER_LEASE, READ_LEASE},
     types::{Leader, RaftId, TypeConfig},
@@ -30,8 +30,7 @@ const APPLY_TIMEOUT: Duration = Duration::from_millis(500);
 /// this, so that the other followers' leases have expired too.
 const MAX_EARLY_DELAY: Duration = Duration::from_millis(250);
 const FITNESS_CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// Minimum interval between slow-disk transfers. If no other manager is faster, this one may become
-/// leader again.
+/// Minimum interval between slow-disk transfers, in case one fails or this manager is elected again.
 const SLOW_TRANSFER_INTERVAL: Duration = Duration::from_secs(60);
 
 impl RaftNode {
@@ -222,28 +221,26 @@ impl RaftNode {
             if self.is_alone() || self.leading_vote().is_none() {
                 continue;
             }
-            let mut is_slow = self.is_leader()
-                && self.has_slow_disk()
-                && slow_transfer_at.is_none_or(|at| at.elapsed() > SLOW_TRANSFER_INTERVAL);
-            if is_slow {
-                slow_transfer_at = Some(Instant::now());
-                // If all disks are slow, an election would only cause an outage.
-                is_slow = !self.are_other_disks_slow().await;
-            }
+            let is_due = slow_transfer_at.is_none_or(|at| at.elapsed() > SLOW_TRANSFER_INTERVAL);
+            let is_slow = self.is_leader()
+                && (self.has_stalled_disk() || (self.has_slow_disk() && is_due))
+                && !self.successors(Successor::Faster).is_empty();
+            let mut successor = Successor::Any;
             if self.has_right_time() == Some(false) {
                 tracing::error!("{CLOCK_WARNING}; transferring leadership");
-            } else if is_slow || (self.is_leader() && self.has_stalled_disk()) {
+            } else if is_full && self.is_leader() {
+                tracing::warn!("the Raft log's disk is full; transferring leadership");
+            } else if is_slow {
+                (successor, slow_transfer_at) = (Successor::Faster, Some(Instant::now()));
                 let median_ms = self.log.median_sync_latency().map(|it| it.as_millis());
                 tracing::warn!(
                     median_ms,
                     "the Raft log's disk is slow; transferring leadership"
                 );
-            } else if is_full && self.is_leader() {
-                tracing::warn!("the Raft log's disk is full; transferring leadership");
             } else {
                 continue;
             }
-            if let Err(error) = self.transfer_leadership(None).await {
+            if let Err(error) = self.transfer_to(successor).await {
                 tracing::warn!(%error, "no other manager took over as leader");
                 self.disk_space.no_successor();
             }

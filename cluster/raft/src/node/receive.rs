@@ -81,6 +81,7 @@ impl RaftNode {
             time: Some(timestamp((self.now)())),
             conditions: self.conditions.own_report(),
             append: appended.as_ref().map(codec::appended_out),
+            sync_micros: self.sync_micros(),
         })
     }
 
@@ -234,6 +235,7 @@ impl RaftNode {
             led: self.leading_vote().is_some() || self.heard_leader().is_some(),
             process: self.me.process,
             is_copy: self.me.is_copy,
+            sync_micros: self.sync_micros(),
             ..ProbeResponse::default()
         }
     }

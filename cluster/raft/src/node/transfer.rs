@@ -16,11 +16,23 @@ use crate::{
     types::{Leader, RaftId},
 };
 
-/// Timeout for the successor to catch up.
+/// Timeout for the successor to catch up, not counting two syncs of its disk.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
-/// Timeout for the successor's election, which a quorum must write to disk.
+/// Timeout for the successor's election, not counting the two syncs for its own vote and the two for
+/// the other votes.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(3);
+/// The slowest sync that a transfer waits for. The leader accepts no commands meanwhile.
+const MAX_SYNC: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
+
+/// The voters that may take over.
+#[derive(Clone, Copy)]
+pub(super) enum Successor {
+    Any,
+    Only(RaftId),
+    /// A voter whose disk is at least twice as fast. Anything less isn't worth an election.
+    Faster,
+}
 
 impl RaftNode {
     /// Transfers leadership to `to`, or to the voter with the longest log. Returns once another
@@ -33,6 +45,10 @@ impl RaftNode {
         &self,
         to: Option<RaftId>,
     ) -> BoxFuture<'_, Result<(), MembershipError>> {
+        self.transfer_to(to.map_or(Successor::Any, Successor::Only))
+    }
+
+    pub(super) fn transfer_to(&self, to: Successor) -> BoxFuture<'_, Result<(), MembershipError>> {
         Box::pin(async move {
             // Run one transfer at a time. Also block membership changes, which could append entries
             // after the successor has caught up.
@@ -52,10 +68,15 @@ impl RaftNode {
         })
     }
 
-    async fn try_transfer(&self, to: Option<RaftId>) -> Result<(), MembershipError> {
+    async fn try_transfer(&self, to: Successor) -> Result<(), MembershipError> {
         let vote = self.leading_vote().ok_or(MembershipError::NotLeader)?;
         let begun = Instant::now();
-        for id in self.successors(to)? {
+        let successors = self.successors(to);
+        if let (Successor::Only(raft_id), []) = (to, &successors[..]) {
+            return Err(MembershipError::Unknown { raft_id });
+        }
+        for id in successors {
+            let sync = self.contacts.sync_latency(id).unwrap_or_default();
             // openraft can't cancel a transfer, so check the successor first.
             let group = Arc::clone(&self.group);
             if let Err(status) = (Target { id, group }).campaign(&vote, None).await {
@@ -63,9 +84,12 @@ impl RaftNode {
                 continue;
             }
             let _paused = PausedLeader::new(self);
-            if timeout(CATCH_UP_TIMEOUT, self.wait_for_successor(id))
-                .await
-                .is_err()
+            if timeout(
+                CATCH_UP_TIMEOUT + sync.min(MAX_SYNC) * 2,
+                self.wait_for_successor(id),
+            )
+            .await
+            .is_err()
             {
                 tracing::debug!(successor = id, "the successor has not caught up");
                 continue;
@@ -74,7 +98,10 @@ impl RaftNode {
             started.or(Err(MembershipError::Stopped))?;
             let mut leader = self.leader();
             let other = leader.wait_for(|leader| matches!(leader, Leader::Other { .. }));
-            if matches!(timeout(ELECTION_TIMEOUT, other).await, Ok(Ok(_))) {
+            if matches!(
+                timeout(ELECTION_TIMEOUT + sync.min(MAX_SYNC) * 4, other).await,
+                Ok(Ok(_))
+            ) {
                 return Ok(());
             }
             break;
@@ -84,17 +111,23 @@ impl RaftNode {
         })
     }
 
-    /// Returns the possible successors in order of preference: either `to`, or the voters that
-    /// responded recently, longest log first.
-    fn successors(&self, to: Option<RaftId>) -> Result<Vec<RaftId>, MembershipError> {
+    /// Returns the possible successors, longest log first. Unless one is named, they must have
+    /// responded recently.
+    pub(super) fn successors(&self, to: Successor) -> Vec<RaftId> {
+        let has_responded = |voter| self.contacts.responded_within(voter, FOLLOWER_LEASE);
+        let is_faster = |voter| match self.contacts.sync_latency(voter) {
+            Some(theirs) => Some(theirs.saturating_mul(2)) <= self.log.expected_sync_latency(),
+            // Any disk is better than a stalled one.
+            None => self.has_stalled_disk(),
+        };
         let mut others = self.with_quorum(|quorum| quorum.other_voters());
-        match to {
-            Some(raft_id) if others.contains(&raft_id) => return Ok(vec![raft_id]),
-            Some(raft_id) => return Err(MembershipError::Unknown { raft_id }),
-            None => others.retain(|voter| self.contacts.responded_within(*voter, FOLLOWER_LEASE)),
-        }
+        others.retain(|&voter| match to {
+            Successor::Any => has_responded(voter),
+            Successor::Only(raft_id) => voter == raft_id,
+            Successor::Faster => has_responded(voter) && is_faster(voter),
+        });
         others.sort_by_key(|voter| std::cmp::Reverse(self.matched(*voter)));
-        Ok(others)
+        others
     }
 
     /// Waits until the successor has the complete log, or this manager has lost leadership.

@@ -310,7 +310,16 @@ impl Generator {
             9 => vec![Step::FillDisk(name)],
             10 => vec![Step::FillDisk(name), Step::Kill(name), Step::Start(name)],
             11 => vec![Step::ExhaustDisk(name)],
-            12 => vec![Step::SlowDisk(name, self.pick(&[30, 200, 700, 2_500]))],
+            12 if self.random.below(2) == 0 => {
+                // Hosts often share their storage.
+                let delay = self.pick(&[100, 450, 550, 1_000]);
+                let all = self.nodes().into_iter();
+                all.map(|host| Step::SlowDisk(host, delay)).collect()
+            }
+            12 => vec![Step::SlowDisk(
+                name,
+                self.pick(&[30, 200, 450, 700, 1_000, 2_500]),
+            )],
             13 | 14 => vec![Step::Isolate(name)],
             15 if !others.is_empty() => others.iter().map(|host| Step::Cut(name, *host)).collect(),
             16 if !others.is_empty() => vec![Step::Cut(self.pick(&others), name)],

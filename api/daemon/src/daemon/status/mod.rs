@@ -71,6 +71,7 @@ impl Daemon {
             members: manager.raft.members(),
             leader,
             lag: Some(manager.raft.lag()),
+            slow_disks: manager.raft.slow_disks(),
             warnings: raft_warnings(&manager),
         })
     }

@@ -15,4 +15,5 @@ mod moves;
 mod pauses;
 mod recovery;
 mod roles;
+mod slow_disks;
 mod starts;

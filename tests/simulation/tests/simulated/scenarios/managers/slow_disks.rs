@@ -1,0 +1,129 @@
+//! Tests elections and leadership transfers on slow disks.
+
+use std::{
+    thread::sleep,
+    time::{Duration, Instant},
+};
+
+use anyhow::{Result, ensure};
+use waxseal_api_types::{WarningCode as Code, findings::Severity::Critical};
+use waxseal_simulation::simulate;
+use waxseal_tests::next_write;
+
+use crate::scenarios::{
+    health::Doctor,
+    support::{Managers, SOON},
+};
+
+const LONG: Duration = Duration::from_secs(300);
+
+fn set_delays(group: &Managers, millis: impl Fn(usize) -> u64) {
+    for (index, node) in group.nodes.iter().enumerate() {
+        node.host
+            .set_sync_delay(Duration::from_millis(millis(index)));
+    }
+}
+
+/// Makes enough changes for the managers to measure their disks.
+fn write_some(group: &Managers, name: &str) -> Result<()> {
+    let write = |index| next_write(&group.nodes[0].engine, &format!("{name}{index}"), LONG);
+    (0..16).try_for_each(|index| write(index).map(drop))
+}
+
+/// Kills the leader several times for each sync time. `is_slow` selects the disks with that time.
+fn fails_over(managers: usize, is_slow: fn(usize) -> bool) -> Result<()> {
+    simulate(move || {
+        let mut group = Managers::start(managers, &[])?;
+        for millis in [100, 250, 400, 450, 500, 600, 750, 900, 1_000] {
+            for round in 0..3 {
+                set_delays(&group, |index| if is_slow(index) { millis } else { 0 });
+                let leader = group.leader(0)?;
+                group.nodes[leader].kill();
+                let (began, other) = (Instant::now(), &group.nodes[(leader + 1) % managers]);
+                next_write(&other.engine, &format!("w{millis}-{round}"), LONG)?;
+                let limit = Duration::from_millis((20 * millis).max(10_000));
+                let took = began.elapsed();
+                ensure!(took <= limit, "{took:?} at {millis} ms per sync");
+                set_delays(&group, |_| 0);
+                group.nodes[leader].up()?;
+                group.settled()?;
+            }
+        }
+        Ok(())
+    })
+}
+
+#[test]
+#[ignore = "slow; run tests/run"]
+fn three_managers_with_slow_disks_elect_a_leader() -> Result<()> {
+    fails_over(3, |_| true)
+}
+
+#[test]
+#[ignore = "slow; run tests/run"]
+fn five_managers_with_slow_disks_elect_a_leader() -> Result<()> {
+    fails_over(5, |_| true)
+}
+
+#[test]
+#[ignore = "slow; run tests/run"]
+fn three_managers_with_one_fast_disk_elect_a_leader() -> Result<()> {
+    fails_over(3, |index| index > 0)
+}
+
+#[test]
+#[ignore = "slow; run tests/run"]
+fn five_managers_with_two_fast_disks_elect_a_leader() -> Result<()> {
+    fails_over(5, |index| index > 1)
+}
+
+#[test]
+#[ignore = "slow; run tests/run"]
+fn a_slow_leader_transfers_only_to_a_clearly_faster_manager() -> Result<()> {
+    simulate(|| {
+        let group = Managers::start(3, &[])?;
+        let leader = group.leader(0)?;
+        for (own, others) in [(550, 450), (1_000, 600), (2_500, 2_500)] {
+            set_delays(&group, |index| if index == leader { own } else { others });
+            write_some(&group, &format!("same{own}-"))?;
+            sleep(SOON);
+            ensure!(
+                group.leader(0)? == leader,
+                "moved from {own} to {others} ms"
+            );
+        }
+        let fast = (leader + 2) % 3;
+        set_delays(&group, |index| if index == fast { 100 } else { 900 });
+        write_some(&group, "faster")?;
+        sleep(SOON);
+        ensure!(group.leader(0)? == fast, "the fastest manager doesn't lead");
+        // A stalled disk is worse than a slow one.
+        set_delays(&group, |index| if index == fast { 120_000 } else { 900 });
+        for name in ["stalls", "follows"] {
+            next_write(&group.nodes[leader].engine, name, Duration::from_secs(30))?;
+        }
+        sleep(Duration::from_secs(15));
+        ensure!(group.leader(leader)? != fast, "the stalled manager leads");
+        Ok(())
+    })
+}
+
+#[test]
+#[ignore = "slow; run tests/run"]
+fn doctor_names_the_disks_that_prevent_an_election() -> Result<()> {
+    simulate(|| {
+        let mut group = Managers::start(3, &[])?;
+        let (leader, others) = (group.leader(0)?, group.followers()?);
+        let (one, other) = (others[0].min(others[1]), others[0].max(others[1]));
+        set_delays(&group, |_| 40_000);
+        group.nodes[leader].kill();
+        // The candidate's vote takes 80 seconds, and the other manager's follows it.
+        sleep(Duration::from_secs(90));
+        let step = format!("slow disks on m{one}, m{other} delay");
+        let doctor = Doctor::on(&group.nodes[one]);
+        let found = doctor.finds(Code::NoQuorum, Critical, &format!("node m{one}"), &step)?;
+        set_delays(&group, |_| 0);
+        next_write(&group.nodes[one].engine, "after", LONG)?;
+        found.clears()
+    })
+}
