@@ -49,7 +49,7 @@ pub fn unlock_history(text: &str) -> Option<(Vec<Unlocked>, String)> {
 /// Returns the interface names in a netlink response.
 pub fn interface_names(response: &[u8]) -> io::Result<Vec<String>> {
     let mut links = Vec::new();
-    interfaces::parse_dump_part(response, &mut links)?;
+    waxseal_net::links::parse_dump_part(response, &mut links)?;
     Ok(interfaces::classify(&links).into_keys().collect())
 }
 

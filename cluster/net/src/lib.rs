@@ -1,6 +1,7 @@
-//! Outgoing TCP connections and single HTTP requests, for both the daemon and its clients.
+//! Outgoing TCP connections, single HTTP requests, and the host's network interfaces.
 
 pub mod http1;
+pub mod links;
 mod tcp;
 
 pub use tcp::{connect_tcp, host_and_port, source_address};

@@ -154,7 +154,8 @@ fn local_addresses() -> Result<Vec<LocalAddress>, AddressError> {
     let interfaces = if_addrs::get_if_addrs().map_err(|error| AddressError::Interfaces {
         reason: error.to_string(),
     })?;
-    let links = interfaces::read().unwrap_or_else(|error| {
+    let links = waxseal_net::links::list().map(|all| interfaces::classify(&all));
+    let links = links.unwrap_or_else(|error| {
         tracing::debug!(%error, "failed to read interface types from the kernel; classifying interfaces by name \
              instead");
         BTreeMap::new()
