@@ -17,6 +17,7 @@ mod dispatcher;
 mod docker;
 #[doc(hidden)]
 pub mod fuzz;
+mod leftovers;
 mod logs;
 mod membership;
 mod presence;
@@ -163,6 +164,7 @@ impl Gate {
             tokio::spawn(presence::watch(Arc::clone(&context), Arc::clone(&clock))),
             tokio::spawn(launches::watch(Arc::clone(&context), Arc::clone(&clock))),
             tokio::spawn(containers::watch(Arc::clone(&context))),
+            tokio::spawn(leftovers::remove(Arc::clone(&context))),
             tokio::spawn(restart::keep(Arc::clone(&context), docker.clone())),
             tokio::spawn(membership::keep(Arc::clone(&context), docker)),
         ];

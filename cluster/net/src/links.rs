@@ -1,4 +1,4 @@
-//! Lists this host's network interfaces.
+//! Lists and deletes this host's network interfaces.
 //!
 //! The data comes from rtnetlink(7), which describes the daemon's own network namespace. `/sys` may
 //! be mounted from a different namespace.
@@ -24,7 +24,9 @@ const INFO_BYTES: usize = 16;
 const NLMSG_ERROR: u16 = 2;
 const NLMSG_DONE: u16 = 3;
 const RTM_NEWLINK: u16 = 16;
+const RTM_DELLINK: u16 = 17;
 const RTM_GETLINK: u16 = 18;
+const REQUEST_ACK: u16 = 0x1 | 0x4;
 const REQUEST_DUMP: u16 = 0x1 | 0x300;
 const IFLA_IFNAME: u16 = 3;
 const IFLA_MASTER: u16 = 10;
@@ -55,6 +57,14 @@ pub struct InterfaceInfo {
 /// Fails if the kernel doesn't respond.
 pub fn list() -> io::Result<Vec<InterfaceInfo>> {
     call(RTM_GETLINK, REQUEST_DUMP, 0)
+}
+
+/// Deletes the interface with this index.
+///
+/// # Errors
+/// Fails if there is no such interface, or without `CAP_NET_ADMIN`.
+pub fn delete(index: u32) -> io::Result<()> {
+    call(RTM_DELLINK, REQUEST_ACK, index).map(drop)
 }
 
 /// Sends a request about one interface, or about all of them if `index` is 0.
@@ -94,7 +104,15 @@ pub fn parse_dump_part(mut part: &[u8], links: &mut Vec<InterfaceInfo>) -> io::R
         let (kind, message, rest) = split_message(part).ok_or(io::ErrorKind::InvalidData)?;
         match kind {
             NLMSG_DONE => return Ok(true),
-            NLMSG_ERROR => return Err(io::ErrorKind::Unsupported.into()),
+            // An error number of 0 acknowledges the request.
+            NLMSG_ERROR => {
+                return match u32_at(message, 0).ok_or(io::ErrorKind::InvalidData)? {
+                    0 => Ok(true),
+                    negated => Err(io::Error::from_raw_os_error(
+                        negated.wrapping_neg().cast_signed(),
+                    )),
+                };
+            }
             RTM_NEWLINK => links.extend(parse_link_message(message)),
             _ => {}
         }

@@ -17,6 +17,6 @@ mod service_check;
 mod tests;
 
 pub use crate::objects::networks::NetworkTable;
-pub use crate::state::address_book::SubnetUsage;
+pub use crate::state::address_book::{SubnetUsage, allocated::network_vxlan_ids};
 pub use keys::{KEYS_IN_USE, KeySet};
 pub use outgoing::attachments_of;

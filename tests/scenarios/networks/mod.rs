@@ -2,6 +2,7 @@
 
 mod addresses;
 mod health;
+mod leftovers;
 mod mesh;
 pub(crate) mod overlay;
 mod stacks;

@@ -54,9 +54,7 @@ pub struct Dockerd {
     pub engine: Engine,
     program: Vec<String>,
     runc: PathBuf,
-    /// The command that enters the engine's network namespace. Empty unless the engine is attached
-    /// to a switch.
-    enter_host: Vec<String>,
+    is_on_switch: bool,
     environment: &'static [(&'static str, &'static str)],
     network: &'static [&'static str],
     /// Extra command-line arguments.
@@ -133,7 +131,7 @@ impl Dockerd {
             engine: Engine::new(&socket),
             program,
             runc: docker.programs.join("runc"),
-            enter_host: Vec::new(),
+            is_on_switch: false,
             environment,
             network: NO_NETWORK,
             arguments: Vec::new(),
@@ -209,7 +207,7 @@ impl Dockerd {
         engine.program.extend(own_host.map(str::to_owned));
         engine.program.extend(dockerd);
         engine.address = switch.address(host);
-        engine.enter_host = switch.space(host).enter();
+        engine.is_on_switch = true;
         engine.arguments = arguments.iter().map(|word| (*word).to_owned()).collect();
         engine.network = &[
             "--bip=172.31.7.1/24",
@@ -300,11 +298,7 @@ impl Dockerd {
         running.signal(Signal::TERM)?;
         let ended = running.wait(STOP);
         self.running = None;
-        self.clear_leftovers();
-        // Remove the files that those namespaces were mounted on, as a reboot would.
-        let _ = fs::remove_dir_all(self.dir.join("exec/netns"));
-        ended?;
-        self.remove_vxlan_interfaces()
+        ended.map(drop)
     }
 
     fn clear_leftovers(&self) {
@@ -318,10 +312,11 @@ impl Dockerd {
 
     /// Ends the engine and its containers without waiting for their grace periods.
     fn discard(&mut self) {
-        if self.enter_host.is_empty() {
+        if !self.is_on_switch {
             // This engine must stop cleanly, because it shares this machine's network and `/run`.
             self.runc_on_all(&["kill"], &["KILL"]);
             let _ = self.stop();
+            self.clear_leftovers();
             return;
         }
         let _ = self.kill_with_containerd();
@@ -350,36 +345,6 @@ impl Dockerd {
         for mut child in children {
             let _ = child.wait();
         }
-    }
-
-    /// Removes leftover overlay interfaces from the engine's simulated host, as a reboot would.
-    ///
-    /// dockerd moves an interface to the host before deleting it, and can exit between those steps.
-    /// The next engine then fails with "error creating vxlan interface: file exists".
-    fn remove_vxlan_interfaces(&self) -> Result<()> {
-        let Some((program, arguments)) = self.enter_host.split_first() else {
-            return Ok(());
-        };
-        let link = |words: &[&str]| {
-            let mut command = Command::new(program);
-            let output = run(
-                command
-                    .args(arguments)
-                    .args(["ip", "-brief", "link"])
-                    .args(words),
-                STOP,
-            )?;
-            ensure!(output.code == 0, "ip link: {}", output.err());
-            Ok(String::from_utf8(output.stdout)?)
-        };
-        let listed = link(&["show", "type", "vxlan"])?;
-        for name in listed
-            .split_whitespace()
-            .filter(|name| name.starts_with("vx-"))
-        {
-            link(&["delete", name])?;
-        }
-        Ok(())
     }
 
     /// Kills only the engine with SIGKILL. Its containers and their shims keep running.
@@ -520,6 +485,8 @@ impl Drop for Dockerd {
         // The scene kills anything left.
         if self.running.is_some() {
             self.discard();
+        } else {
+            self.clear_leftovers();
         }
     }
 }

@@ -53,7 +53,8 @@ pub(crate) fn bounds(net: Ipv4Net) -> (u32, u32) {
     (net.network().to_bits(), net.broadcast().to_bits())
 }
 
-pub(crate) fn network_vxlan_ids(network: &Network) -> impl Iterator<Item = u32> {
+/// Returns the VXLAN ID of each of a network's subnets.
+pub fn network_vxlan_ids(network: &Network) -> impl Iterator<Item = u32> {
     let options = network.driver_state.iter().map(|driver| &driver.options);
     options
         .filter_map(|options| options.get(VXLAN_IDS))

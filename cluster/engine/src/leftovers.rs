@@ -1,0 +1,169 @@
+//! Removes the overlay interfaces that the engine leaves behind.
+//!
+//! The engine creates a `vx-` interface on the host and immediately moves it into the network's
+//! namespace. To delete it, the engine first moves it back. If the engine exits between two of these
+//! steps, the interface stays on the host, and no container can join that network again.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use tokio::{
+    task::spawn_blocking,
+    time::{Instant, interval},
+};
+use waxseal_cluster::networks::network_vxlan_ids;
+use waxseal_net::links::{self, InterfaceInfo};
+
+use crate::context::{ClusterUpdates, GateContext};
+
+const INTERVAL: Duration = Duration::from_secs(3);
+/// An interface is a leftover if the engine sends a heartbeat this long after it was first seen. An
+/// engine that is frozen in the middle of a step sends none.
+const SETTLE_TIME: Duration = Duration::from_secs(3);
+/// How long to remember a network that this node no longer uses. Its leftover would block the next
+/// network that gets the same VXLAN ID.
+const MEMORY: Duration = Duration::from_secs(60 * 60);
+
+/// Removes leftovers as they appear. Never returns.
+pub(crate) async fn remove(context: Arc<GateContext>) {
+    let (mut updates, mut checks) = (context.cluster.subscribe(), interval(INTERVAL));
+    checks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let mut interfaces = Interfaces::default();
+    loop {
+        // A task that fails on a leftover may be assigned only briefly, so read every update.
+        let is_due = tokio::select! {
+            _ = checks.tick() => true,
+            _ = updates.changed() => false,
+        };
+        let cluster = updates.borrow_and_update().clone();
+        interfaces.remember(interface_names(&cluster), Instant::now());
+        if !is_due || interfaces.ours.is_empty() {
+            continue;
+        }
+        let heard = Some(*context.heard.lock()).filter(|at| *at <= Instant::now());
+        let Ok(Ok(all)) = spawn_blocking(links::list).await else {
+            continue;
+        };
+        for InterfaceInfo { name, index, .. } in interfaces.leftovers(all, heard, Instant::now()) {
+            match spawn_blocking(move || links::delete(index)).await {
+                Ok(Ok(())) => {
+                    tracing::info!(
+                        interface = name,
+                        "removed an overlay interface that the Docker Engine left behind"
+                    );
+                    context.restart_due.notify_one();
+                }
+                Ok(Err(error)) => {
+                    tracing::warn!(
+                        %error,
+                        "can't remove a leftover overlay interface; run `ip link delete {name}`"
+                    );
+                    interfaces.idle.insert(index, Instant::now() + MEMORY);
+                }
+                Err(_) => {}
+            }
+        }
+    }
+}
+
+/// Returns the names that the engine gives to the interfaces of this node's networks.
+fn interface_names(cluster: &ClusterUpdates) -> Vec<String> {
+    let tasks = cluster.assigned.iter().flat_map(|set| set.tasks.values());
+    let of_node = cluster.node.iter().flat_map(|node| &node.attachments);
+    let networks: BTreeMap<_, _> = (tasks.flat_map(|task| &task.networks).chain(of_node))
+        .filter_map(|attachment| attachment.network.as_ref())
+        .map(|network| (&network.id, network))
+        .collect();
+    let names = networks.into_iter().flat_map(|(id, network)| {
+        network_vxlan_ids(network).map(move |vxlan| format!("vx-{vxlan:06x}-{id:.5}"))
+    });
+    names.collect()
+}
+
+#[derive(Default)]
+struct Interfaces {
+    /// The names of this node's overlay interfaces, and when it last used each network.
+    ours: BTreeMap<String, Instant>,
+    /// When each unused VXLAN interface was first seen on the host, by index.
+    idle: BTreeMap<u32, Instant>,
+}
+
+impl Interfaces {
+    fn remember(&mut self, names: Vec<String>, now: Instant) {
+        self.ours.retain(|_, used| now - *used < MEMORY);
+        self.ours.extend(names.into_iter().map(|name| (name, now)));
+    }
+
+    /// Returns the leftovers among the host's interfaces. `heard` is the time of the engine's last
+    /// heartbeat before they were listed.
+    fn leftovers(
+        &mut self,
+        mut all: Vec<InterfaceInfo>,
+        heard: Option<Instant>,
+        now: Instant,
+    ) -> Vec<InterfaceInfo> {
+        // In host mode, Engine 20.10 keeps working interfaces on the host. Those are in a bridge.
+        all.retain(|it| it.kind.as_deref() == Some("vxlan") && !it.is_up && it.master.is_none());
+        let since = |it: &InterfaceInfo| (it.index, *self.idle.get(&it.index).unwrap_or(&now));
+        self.idle = all.iter().map(since).collect();
+        all.retain(|it| {
+            self.ours.contains_key(&it.name) && heard >= Some(self.idle[&it.index] + SETTLE_TIME)
+        });
+        all
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const OURS: &str = "vx-001001-abcde";
+
+    /// Returns the second of the first check that finds a leftover. `on_host` changes the only
+    /// interface for a given second, and the engine's heartbeats stop after `last_heartbeat`.
+    fn found_at(last_heartbeat: u64, on_host: impl Fn(u64, &mut InterfaceInfo)) -> Option<u64> {
+        let start = Instant::now();
+        let at = |second| start + Duration::from_secs(second);
+        let mut interfaces = Interfaces::default();
+        interfaces.remember(vec![OURS.to_owned()], start);
+        (0..60).find(|second| {
+            let mut link = InterfaceInfo {
+                name: OURS.to_owned(),
+                index: 9,
+                master: None,
+                kind: Some("vxlan".to_owned()),
+                is_up: false,
+            };
+            on_host(*second, &mut link);
+            interfaces.remember(Vec::new(), at(*second));
+            let heard = Some(at(last_heartbeat.min(*second)));
+            !interfaces
+                .leftovers(vec![link], heard, at(*second))
+                .is_empty()
+        })
+    }
+
+    #[test]
+    fn other_interfaces_and_those_in_use_are_kept() {
+        assert_eq!(
+            found_at(60, |_, it| it.name = "vx-001001-other".into()),
+            None
+        );
+        assert_eq!(found_at(60, |_, it| it.kind = Some("dummy".into())), None);
+        assert_eq!(found_at(60, |_, it| it.is_up = true), None);
+        assert_eq!(found_at(60, |_, it| it.master = Some(2)), None);
+    }
+
+    #[test]
+    fn an_interface_that_is_being_set_up_is_kept() {
+        // Every check catches a new interface.
+        assert_eq!(found_at(60, |second, it| it.index = second as u32), None);
+        // The engine is frozen.
+        assert_eq!(found_at(2, |_, _| {}), None);
+    }
+
+    #[test]
+    fn a_leftover_is_found_once_the_engine_has_moved_on() {
+        assert_eq!(found_at(60, |_, _| {}), Some(3));
+        assert_eq!(found_at(60, |second, it| it.is_up = second == 2), Some(6));
+    }
+}

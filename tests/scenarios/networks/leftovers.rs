@@ -1,0 +1,44 @@
+//! Tests the removal of overlay interfaces that an engine leaves behind.
+
+use std::{fs, time::Duration};
+
+use anyhow::{Result, ensure};
+use waxseal_tests::{EngineSwarm, eventually, scenario};
+
+#[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
+fn a_leftover_overlay_interface_is_removed() -> Result<()> {
+    scenario("leftover-vxlan", |scene| {
+        let swarm = EngineSwarm::gated(scene, 1, 0, &[], &[])?;
+        let docker = swarm.docker();
+        let id = docker.ok_line(
+            "network create -d overlay -o com.docker.network.driver.overlay.vxlanid_list=5000 back",
+        )?;
+        // The engine leaves one behind only in a race. The other two belong to someone else.
+        let (host, leftover) = (swarm.switch.space(0), format!("vx-001388-{id:.5}"));
+        host.shell(&format!(
+            "ip link add {leftover} type vxlan id 5000 dstport 4789
+             ip link add vx-001389-other type vxlan id 5001 dstport 4789
+             ip link add flannel.1 type vxlan id 1 dstport 8472"
+        ))?;
+        docker.ok_line(
+            "service create --detach --no-resolve-image --name db --network back --restart-delay 1s \
+             --endpoint-mode dnsrr --stop-signal KILL bb:1 sleep 1d",
+        )?;
+        eventually("the service runs", Duration::from_secs(90), || {
+            ensure!(swarm.containers_of(0, "db")?.len() == 1);
+            Ok(())
+        })?;
+        host.shell("ip link show vx-001389-other && ip link show flannel.1")?;
+        let log = fs::read_to_string(swarm.managers.nodes[0].log())?;
+        let removed: Vec<_> = log
+            .lines()
+            .filter(|it| it.contains("left behind"))
+            .collect();
+        ensure!(
+            removed.len() == 1 && removed[0].contains(&leftover),
+            "{removed:?}"
+        );
+        Ok(())
+    })
+}
