@@ -1,14 +1,15 @@
 //! Tests files that are mounted the way Docker Engine mounts them.
 
 use std::fs::{self, File};
-use std::os::unix::fs::symlink;
+use std::os::unix::fs::{chown, symlink};
 use std::path::Path;
+use std::process::{Command, Stdio};
 
 use rustix::mount::{MountFlags, mount, mount_bind, mount_remount};
 use waxseal_mount::FileOrigin::Container;
 use waxseal_mount::{ChangeError, RunningProcess, View};
 
-use crate::{Case, Task, ready};
+use crate::{Case, Task, ready, until};
 
 pub(crate) const CASES: &[Case] = &[
     ("a target that is a link", start, change_linked),
@@ -17,12 +18,24 @@ pub(crate) const CASES: &[Case] = &[
     ("copying a container's files", hide, copy),
     ("an old kernel", start, change_on_old_kernel),
     ("an old kernel and an open file", hold_open, change_held),
+    (
+        "another user's file in a user namespace",
+        ready,
+        run_in_user_namespace,
+    ),
 ];
+
+/// The argument that makes this binary run [`change_other_users_file`].
+pub(crate) const USER_NAMESPACE: &str = "user-namespace";
 
 const SECRETS: &str = "mounts/secrets";
 
 /// Mounts `one` at a symbolic link and at `copy`, and the task's own copy of `two` at `two`.
 fn prepare(dir: &Path) {
+    prepare_for(dir, 0);
+}
+
+fn prepare_for(dir: &Path, owner: u32) {
     let _view = View::enter().unwrap();
     let secrets = dir.join(SECRETS);
     fs::create_dir_all(&secrets).unwrap();
@@ -33,6 +46,7 @@ fn prepare(dir: &Path) {
     symlink("real", dir.join("one")).unwrap();
     for (name, target) in [("one", "one"), ("one", "copy"), ("two.task", "two")] {
         fs::write(secrets.join(name), "old").unwrap();
+        chown(secrets.join(name), Some(owner), None).unwrap();
         mount_bind(secrets.join(name), dir.join(target)).unwrap();
         mount_remount(dir.join(target), MountFlags::BIND | MountFlags::RDONLY, "").unwrap();
     }
@@ -65,6 +79,34 @@ fn change_linked(task: &Task) {
     let read = ["one", "copy", "two"].map(|name| task.read(name));
     assert_eq!(read, ["new", "new", ""]);
     assert_eq!(mounts(), before);
+}
+
+/// Runs this binary as root in a new user namespace, like a daemon in an unprivileged LXC container.
+fn run_in_user_namespace(_: &Task) {
+    let mut child = Command::new("unshare")
+        .args(["--user", "sh", "-c", r#"read _; exec "$0" "$1""#])
+        .arg(std::env::current_exe().unwrap())
+        .arg(USER_NAMESPACE)
+        .stdin(Stdio::piped())
+        .spawn()
+        .unwrap();
+    let (proc, namespace) = (format!("/proc/{}", child.id()), |proc: &str| {
+        fs::read_link(format!("{proc}/ns/user")).unwrap()
+    });
+    until(|| namespace(&proc) != namespace("/proc/self"));
+    for map in ["uid_map", "gid_map"] {
+        fs::write(format!("{proc}/{map}"), "0 0 65536").unwrap();
+    }
+    // Waiting closes the child's input, which lets it continue.
+    assert!(child.wait().unwrap().success());
+}
+
+pub(crate) fn change_other_users_file() -> bool {
+    let start = |dir: &Path| {
+        prepare_for(dir, 1000);
+        ready(dir);
+    };
+    crate::run(start, change_linked)
 }
 
 fn copy(task: &Task) {

@@ -72,6 +72,12 @@ fn main() -> ExitCode {
     {
         readers::write_until_killed(&RunningProcess::open(pid.parse().unwrap()).unwrap());
     }
+    if arguments
+        .get(1)
+        .is_some_and(|role| role == containers::USER_NAMESPACE)
+    {
+        return u8::from(!containers::change_other_users_file()).into();
+    }
     let mut runner = Runner::from_args();
     for (name, task, test) in [readers::CASES, untrusted::CASES, containers::CASES].concat() {
         runner.test(name, Some("needs root; run tests/run"), || {
