@@ -124,13 +124,17 @@ impl Dockerd {
         fs::create_dir(&dir)?;
         let socket = Dockerd::socket_of(scene, name);
         let mut program = namespace.map(NetworkNamespace::enter).unwrap_or_default();
+        // The engine looks for containerd and runc on its PATH.
+        let path = std::env::var("PATH").unwrap_or_default();
+        let own = docker.dockerd.with_file_name("");
+        program.extend(["env".to_owned(), format!("PATH={}:{path}", own.display())]);
         program.push(docker.dockerd.display().to_string());
         Ok(Dockerd {
             address: scene.address(),
             docker: Cli::new(scene, Some(&docker.cli), &socket),
             engine: Engine::new(&socket),
             program,
-            runc: docker.programs.join("runc"),
+            runc: docker.runc.clone(),
             is_on_switch: false,
             environment,
             network: NO_NETWORK,

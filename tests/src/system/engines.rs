@@ -1,12 +1,16 @@
-//! Selects and locates the Docker Engines that `tests/install/engines` unpacks.
+//! Selects and locates the Docker Engine for a scenario.
 
 use std::{
     cell::Cell,
     env, fmt,
     path::{Path, PathBuf},
+    process::Command,
+    time::Duration,
 };
 
 use anyhow::{Context, Result, ensure};
+
+use crate::{require, run};
 
 /// Selects the engine. The name `WAXSEAL_ENGINE` isn't available, because the daemon reads it.
 const VARIABLE: &str = "WAXSEAL_TEST_ENGINE";
@@ -42,21 +46,6 @@ impl EngineVersion {
         test()
     }
 
-    /// Returns the version for a scenario that starts on this thread.
-    pub(crate) fn selected() -> Result<EngineVersion> {
-        if let Some(version) = PINNED.get() {
-            return Ok(version);
-        }
-        let Some(name) = env::var_os(VARIABLE).filter(|name| !name.is_empty()) else {
-            return Ok(EngineVersion::default());
-        };
-        let found = Self::ALL.into_iter().find(|one| name == one.name());
-        found.with_context(|| {
-            let names = Self::ALL.map(Self::name).join(", ");
-            format!("{VARIABLE} is {name:?}; set it to one of {names}")
-        })
-    }
-
     fn name(self) -> &'static str {
         match self {
             Self::V20_10 => "20.10",
@@ -75,19 +64,62 @@ impl fmt::Display for EngineVersion {
 /// The programs of one Docker Engine release.
 #[derive(Debug)]
 pub struct Docker {
-    /// The release.
-    pub version: EngineVersion,
-    /// A script that runs the engine with its own containerd and runc.
+    /// How the engine's version starts, such as `28` or `20.10`.
+    pub version: String,
+    /// The engine, or a script that runs it with its own containerd and runc.
     pub dockerd: PathBuf,
     /// The Docker CLI of the same release.
     pub cli: PathBuf,
-    /// The directory that contains the CLI, containerd, and runc.
+    /// The directory that contains the CLI.
     pub programs: PathBuf,
+    /// The runc that the engine uses.
+    pub runc: PathBuf,
     target_dir: PathBuf,
 }
 
 impl Docker {
-    pub(crate) fn find(target_dir: &Path, version: EngineVersion) -> Result<Docker> {
+    /// Returns the engine for a scenario that starts on this thread.
+    pub(crate) fn selected(target_dir: &Path) -> Result<Docker> {
+        let name = env::var_os(VARIABLE).filter(|name| !name.is_empty());
+        let (None, Some(name)) = (PINNED.get(), name) else {
+            return Docker::find(target_dir, PINNED.get().unwrap_or_default());
+        };
+        if let Some(version) = EngineVersion::ALL.iter().find(|one| name == one.name()) {
+            return Docker::find(target_dir, *version);
+        }
+        let names = EngineVersion::ALL.map(EngineVersion::name).join(", ");
+        ensure!(
+            Path::new(&name).is_absolute(),
+            "{VARIABLE} is {name:?}; set it to one of {names}, or to the absolute path of a dockerd"
+        );
+        Docker::at(target_dir, name.into())
+    }
+
+    /// Describes any engine. Its CLI and runc are in the same directory, or on the `PATH`.
+    fn at(target_dir: &Path, dockerd: PathBuf) -> Result<Docker> {
+        let output = run(
+            Command::new(&dockerd).arg("--version"),
+            Duration::from_secs(60),
+        )?;
+        let said = String::from_utf8_lossy(&output.stdout);
+        let version = (said.strip_prefix("Docker version ")).and_then(|it| it.split_once('.'));
+        let (major, _) = version.with_context(|| format!("{dockerd:?} is not a dockerd"))?;
+        let find = |name, package| match dockerd.with_file_name(name) {
+            path if path.is_file() => Ok(path),
+            _ => require(name, package),
+        };
+        let cli = find("docker", "docker-cli")?;
+        Ok(Docker {
+            version: if major == "20" { "20.10" } else { major }.to_owned(),
+            runc: find("runc", "runc")?,
+            programs: cli.with_file_name(""),
+            cli,
+            dockerd,
+            target_dir: target_dir.to_owned(),
+        })
+    }
+
+    fn find(target_dir: &Path, version: EngineVersion) -> Result<Docker> {
         let home = target_dir.join("engines").join(version.name());
         ensure!(
             home.join("installed").is_file(),
@@ -95,7 +127,8 @@ impl Docker {
             home.display()
         );
         Ok(Docker {
-            version,
+            version: version.to_string(),
+            runc: home.join("bin/runc"),
             dockerd: home.join("dockerd"),
             cli: home.join("bin/docker"),
             programs: home.join("bin"),

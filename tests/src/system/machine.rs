@@ -8,7 +8,7 @@ use std::{
 use anyhow::{Context, Result, bail, ensure};
 
 use super::binaries::built;
-use crate::{Docker, EngineVersion};
+use crate::Docker;
 
 /// The error for a local scenario that tries to use Docker.
 pub(crate) const NO_DOCKER: &str =
@@ -48,9 +48,9 @@ impl Machine {
         );
         require("setpriv", "util-linux")?;
         let mut machine = Machine::local()?;
-        let version = EngineVersion::selected()?;
-        println!("Docker Engine {version}");
-        machine.docker = Some(Docker::find(&target_dir()?, version)?);
+        let docker = Docker::selected(&target_dir()?)?;
+        println!("Docker Engine {}", docker.version);
+        machine.docker = Some(docker);
         Ok(machine)
     }
 

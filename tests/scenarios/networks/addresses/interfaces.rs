@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use waxseal_tests::{EngineVersion, Switch, eventually, holds_for, node_id, scenario};
+use waxseal_tests::{Switch, eventually, holds_for, node_id, scenario};
 
 use super::{
     SOON,
@@ -161,7 +161,7 @@ fn a_cluster_works_with_only_ipv6() -> Result<()> {
             ))?;
         }
         let mut cluster = Cluster::start(scene, switch, members)?;
-        if scene.machine().docker()?.version != EngineVersion::V20_10 {
+        if scene.machine().docker()?.version != "20.10" {
             return cluster.life_cycle();
         }
         // This engine can't carry overlay traffic between IPv6 hosts, even in stock Swarm.
