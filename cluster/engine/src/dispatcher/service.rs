@@ -46,6 +46,10 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 const MOVED_TASKS_TIMEOUT: Duration = Duration::from_secs(10);
 /// Delay after a change so that changes in quick succession are sent together.
 const COALESCE_DELAY: Duration = Duration::from_millis(50);
+/// Delay before the first message to a new engine process. If the engine gets that message within
+/// 100 ms of loading its containers, it doesn't restart the ones in cluster networks. See
+/// [`crate::restart`].
+const FIRST_MESSAGE_DELAY: Duration = Duration::from_millis(150);
 /// How long to wait for missed network keys, so that a new engine starts with the newest set.
 const KEYS_DELAY: Duration = Duration::from_millis(50);
 /// Delay between sending the engine its network addresses and sending it tasks. The two use
@@ -211,6 +215,9 @@ async fn send_session_messages(
     session: &Session,
     sender: &mpsc::Sender<Result<SessionMessage, Status>>,
 ) {
+    if session.is_first {
+        sleep(FIRST_MESSAGE_DELAY).await;
+    }
     let mut cluster = context.cluster.subscribe();
     let mut news = SessionMessages::new(session.id.clone(), session.certified, context);
     loop {

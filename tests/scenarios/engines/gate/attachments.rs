@@ -63,3 +63,29 @@ fn containers_with_a_restart_policy_come_back_after_a_reboot_and_an_unlock() -> 
         are_back()
     })
 }
+
+/// Like Moby's `TestSwarmContainerAutoStart`. Without a bridge or firewall rules to set up, the engine
+/// starts quickly enough to skip the container if the gate responds immediately.
+#[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
+fn a_container_with_a_restart_policy_runs_as_soon_as_the_engine_responds() -> Result<()> {
+    scenario("gate-autostart", |scene| {
+        let fast = ["--iptables=false", "--bip=", "--bridge=none"];
+        let mut swarm = EngineSwarm::gated(scene, 1, 0, &[], &fast)?;
+        let engine = swarm.engines[0].docker.clone();
+        say(
+            swarm.docker(),
+            "network create -d overlay --attachable home",
+        )?;
+        let run = "run -d --stop-signal KILL --network home --restart always bb:1 sleep 1000";
+        let id = say(&engine, run)?;
+        for _ in 0..2 {
+            swarm.engines[0].stop()?;
+            swarm.managers.nodes[0].restart()?;
+            swarm.engines[0].up()?;
+            let running = say(&engine, "ps -q --no-trunc")?;
+            ensure!(running == id, "the engine runs {running:?}");
+        }
+        Ok(())
+    })
+}
