@@ -25,6 +25,7 @@ pub use error::MountError;
 pub use files::files_tmpfs::{FilesTmpfs, MAX_FILES};
 pub use files::locked_pages::{LockedPages, lock_memory};
 pub use files::ramfs;
+pub use files::selinux;
 pub use files::task_file::TaskFile;
 pub use process::capabilities::{CapError, CapSet};
 pub use process::namespaces::{UserNamespace, isolate, set_hostname};

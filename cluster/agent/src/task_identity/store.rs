@@ -22,7 +22,7 @@ use waxseal_ca::{
     service::{Bundle, Svid},
 };
 use waxseal_cluster::objects::Task;
-use waxseal_mount::ramfs;
+use waxseal_mount::{ramfs, selinux};
 use waxseal_wire::waxseal::HeldIdentity;
 use waxseal_workload::{Endpoint, Held};
 
@@ -98,6 +98,12 @@ impl TaskIdentities {
     /// Returns true if this daemon is allowed to mount a ramfs and change the owners of files.
     pub fn can_deliver(&self) -> bool {
         self.can_deliver
+    }
+
+    /// Returns true if SELinux keeps confined containers from reading their identities. A mount
+    /// without the label isn't replaced while tasks use it, because they would miss renewals.
+    pub fn is_denied_to_containers(&self) -> bool {
+        selinux::is_enforcing() && ramfs::is_mounted(&self.root) && selinux::lacks_label(&self.root)
     }
 
     /// Returns the values for metrics and warnings.
@@ -343,13 +349,15 @@ impl TaskIdentities {
             is_new
         });
         if entry.endpoint.is_none() {
-            let tokens = Arc::new(TaskTokens {
-                leader: Arc::clone(&self.leader),
-                task_id: task_id.to_owned(),
-                service_id: entry.record.service_id.clone(),
-            });
-            let clock = Arc::clone(&self.clock);
-            let endpoint = Endpoint::serve(&layout.files, held.subscribe(), tokens, clock)?;
+            let endpoint = selinux::listen_for_containers(|| {
+                let tokens = Arc::new(TaskTokens {
+                    leader: Arc::clone(&self.leader),
+                    task_id: task_id.to_owned(),
+                    service_id: entry.record.service_id.clone(),
+                });
+                let clock = Arc::clone(&self.clock);
+                Endpoint::serve(&layout.files, held.subscribe(), tokens, clock)
+            })?;
             entry.endpoint = Some(endpoint);
         }
         Ok(())

@@ -5,6 +5,7 @@ use std::{
     io,
     os::unix::fs::PermissionsExt,
     path::{Path, PathBuf},
+    sync::Once,
 };
 
 use waxseal_cluster::{
@@ -12,7 +13,10 @@ use waxseal_cluster::{
     variables,
 };
 use waxseal_launcher::{PATH, PROGRAM, instructions};
-use waxseal_mount::ramfs::{self, Contents};
+use waxseal_mount::{
+    ramfs::{self, Contents},
+    selinux,
+};
 use waxseal_secrets::variables::LAUNCHER_FAILURE;
 
 /// The launcher's path in an image where `/sbin` is a link. The engine sorts mounts only by depth,
@@ -50,6 +54,7 @@ pub(crate) fn explain_exit(task: &Task, status: &mut TaskStatus) {
 /// The directory has its own ramfs, because `/run` usually doesn't allow executing files.
 pub(crate) struct Launcher {
     directory: PathBuf,
+    label_check: Once,
 }
 
 impl Launcher {
@@ -57,6 +62,7 @@ impl Launcher {
         let directory = exec_root.join("launcher");
         Launcher {
             directory: std::path::absolute(&directory).unwrap_or(directory),
+            label_check: Once::new(),
         }
     }
 
@@ -66,6 +72,12 @@ impl Launcher {
 
     /// Creates or upgrades the file. Running containers keep the file that they started with.
     pub(crate) fn install(&self) -> Result<(), String> {
+        // Waxseal 0.4 didn't label its mount, and a mount can't be relabeled.
+        self.label_check.call_once(|| {
+            if selinux::lacks_label(&self.directory) {
+                self.remove();
+            }
+        });
         let install = || -> io::Result<()> {
             ramfs::mount(&self.directory, Contents::Programs)?;
             if fs::read(self.file()).is_ok_and(|known| known == PROGRAM) {

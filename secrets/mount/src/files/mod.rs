@@ -3,4 +3,5 @@
 pub(crate) mod files_tmpfs;
 pub(crate) mod locked_pages;
 pub mod ramfs;
+pub mod selinux;
 pub(crate) mod task_file;

@@ -1,6 +1,7 @@
 //! A ramfs on the host, for files that the Docker Engine mounts into containers. Unlike a tmpfs, it
 //! is never swapped out on any kernel.
 
+use std::ffi::{CStr, CString};
 use std::fs::{self, DirBuilder};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::DirBuilderExt;
@@ -9,6 +10,8 @@ use std::path::Path;
 use rustix::fs::statfs;
 use rustix::io::Errno;
 use rustix::mount::{FsOpenFlags, MountFlags, UnmountFlags, fsopen};
+
+use super::selinux;
 
 /// The magic number of ramfs (`linux/magic.h`).
 const MAGIC: u64 = 0x8584_58f6;
@@ -38,6 +41,7 @@ pub fn is_mounted(path: &Path) -> bool {
 }
 
 /// Creates a directory and mounts a ramfs with mode 0700 on it, unless it's already on a ramfs.
+/// If SELinux allows it, the files are labeled for containers. The label can't be changed later.
 ///
 /// # Errors
 /// Returns the OS error if a call fails.
@@ -51,8 +55,13 @@ pub fn mount(path: &Path, contents: Contents) -> io::Result<()> {
         Contents::Identities => ("waxseal-identity", flags | MountFlags::NOEXEC),
         Contents::Programs => ("waxseal-launcher", flags),
     };
-    let mounted = rustix::mount::mount(name, path, "ramfs", flags, c"mode=0700");
-    Ok(mounted?)
+    let mount = |options: &CStr| rustix::mount::mount(name, path, "ramfs", flags, options);
+    if let Some(label) = selinux::mount_option()
+        && mount(&CString::new(format!("mode=0700,{label}"))?).is_ok()
+    {
+        return Ok(());
+    }
+    Ok(mount(c"mode=0700")?)
 }
 
 /// Unmounts a ramfs and removes its directory, if they exist. Bind mounts of its subdirectories
