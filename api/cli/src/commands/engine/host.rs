@@ -139,17 +139,7 @@ impl Host {
     /// # Errors
     /// Describes the problem and how to fix it.
     pub(super) async fn check_engine(&self) -> Result<(), Failure> {
-        for (name, package) in [("docker.socket", "Docker"), ("waxseal.service", "Waxseal")] {
-            if property(name, "LoadState").is_none_or(|state| state != "loaded") {
-                return Err(Failure::refused(format!(
-                    "the systemd unit {name} was not found on this host"
-                ))
-                .hint(format!(
-                    "install the {package} package; {}",
-                    manual_attach_hint()
-                )));
-            }
-        }
+        check_packages(|unit| property(unit, "LoadState").is_some_and(|it| it == "loaded"))?;
         let socket = if self.is_listening {
             self.behind()
         } else {
@@ -182,6 +172,31 @@ impl Host {
     }
 }
 
+/// Checks that Docker and Waxseal are installed with the units that `attach` extends.
+fn check_packages(has_unit: impl Fn(&str) -> bool) -> Result<(), Failure> {
+    if !has_unit("docker.socket") && has_unit("snap.docker.dockerd.service") {
+        return Err(Failure::refused(
+            "Docker is installed as a snap, which has no docker.socket unit and can't be attached",
+        )
+        .hint(
+            "replace the snap with Docker's or your distribution's package; first save the images \
+             and volumes that you need, because the new engine won't see the snap's data",
+        ));
+    }
+    for (name, package) in [("docker.socket", "Docker"), ("waxseal.service", "Waxseal")] {
+        if !has_unit(name) {
+            return Err(Failure::refused(format!(
+                "the systemd unit {name} was not found on this host"
+            ))
+            .hint(format!(
+                "install the {package} package; {}",
+                manual_attach_hint()
+            )));
+        }
+    }
+    Ok(())
+}
+
 fn manual_attach_hint() -> String {
     format!(
         "without systemd, configure the engine to listen on unix://{ENGINE_SOCKET_BEHIND} and \
@@ -194,4 +209,18 @@ fn manual_attach_hint() -> String {
 fn property(unit: &str, name: &str) -> Option<String> {
     let value = systemctl(&["show", "--property", name, "--value", unit]).ok();
     value.filter(|value| !value.is_empty())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_snap_is_not_mistaken_for_a_missing_engine() {
+        let check = |units: &[&str]| check_packages(|unit| units.contains(&unit));
+        let (snap, own) = ("snap.docker.dockerd.service", "waxseal.service");
+        assert!(check(&[snap, own]).unwrap_err().message.contains("snap"));
+        assert!(check(&[own]).unwrap_err().message.contains("not found"));
+        assert!(check(&[snap, own, "docker.socket"]).is_ok());
+    }
 }
