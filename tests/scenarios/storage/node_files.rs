@@ -3,9 +3,41 @@
 use std::{fs, time::Duration};
 
 use anyhow::{Result, ensure};
-use waxseal_tests::{eventually, local_scenario};
+use waxseal_tests::{DaemonOptions, Waxseal, eventually, local_scenario, scenario};
 
 const SOON: Duration = Duration::from_secs(30);
+
+#[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
+fn a_disk_that_is_not_mounted_yet_is_not_mistaken_for_a_new_node() -> Result<()> {
+    scenario("late-disk", |scene| {
+        let (disk, fstab) = (scene.dir().join("disk"), scene.dir().join("fstab"));
+        fs::create_dir(&disk)?;
+        fs::write(&fstab, format!("LABEL=data {} ext4 nofail", disk.display()))?;
+        let script = r#"mount --bind "$0" /etc/fstab && exec "$@""#;
+        let fstab_path = fstab.display().to_string();
+        let wrapper = ["unshare", "--mount", "sh", "-c", script, &fstab_path];
+        let options = DaemonOptions {
+            data_root: Some(disk.join("waxseal")),
+            wrapper: wrapper.map(str::to_owned).into(),
+            ..DaemonOptions::default()
+        };
+        let node = Waxseal::start(scene, "node", &options)?;
+        node.reaches("inactive")?;
+        let advice = format!("RequiresMountsFor={}", disk.display());
+        for command in ["status", "doctor"] {
+            let said = node.cli.run(&[command])?.out();
+            ensure!(
+                said.contains(&advice) && !said.contains("swarm init"),
+                "{said}"
+            );
+        }
+        fs::write(&fstab, "")?;
+        let said = node.cli.run(&["status"])?.out();
+        ensure!(said.contains("swarm init"), "{said}");
+        Ok(())
+    })
+}
 
 #[test]
 fn a_swarm_that_comes_after_the_start_is_not_replaced() -> Result<()> {

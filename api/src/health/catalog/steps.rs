@@ -34,6 +34,8 @@ pub enum Situation {
     Loading,
     /// A cluster's files appeared after the daemon had started.
     StateAppearedLate,
+    /// The disk that holds the data directory isn't mounted at this path yet.
+    DiskNotMounted(String),
     /// The engine is in a swarm that Docker manages.
     InDockerSwarm,
     /// The host doesn't have an address that this node uses.
@@ -104,6 +106,17 @@ fn for_situation(situation: &Situation) -> Vec<String> {
         Situation::StateAppearedLate => {
             owned(&["restart the daemon to load the swarm state in its data directory"])
         }
+        Situation::DiskNotMounted(path) => owned(&[
+            &format!(
+                "mount {path} and restart the daemon before you create or join a cluster, because \
+                 /etc/fstab puts the data directory on that disk"
+            ),
+            &format!(
+                "to wait for the disk at boot, run systemctl edit waxseal, and add \
+                 RequiresMountsFor={} under [Unit]",
+                shell_word(path)
+            ),
+        ]),
         Situation::InDockerSwarm => owned(&[
             "this host's engine is in a swarm that Docker manages; to move that swarm to Waxseal, \
              first run waxseal takeover check on a manager's host",

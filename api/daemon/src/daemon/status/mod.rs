@@ -4,6 +4,7 @@ pub(super) mod disk_space;
 pub(crate) mod expiry;
 pub(crate) mod host;
 mod log;
+mod missing_mount;
 pub(crate) mod next_steps;
 pub(crate) mod view;
 
@@ -146,6 +147,11 @@ impl Daemon {
             // A joining node would have manager addresses.
             LocalNodeState::Pending if view.remotes.is_empty() => Situation::Loading,
             LocalNodeState::Inactive if problems.came_late => Situation::StateAppearedLate,
+            LocalNodeState::Inactive
+                if let Some(path) = missing_mount::find(&self.context.config.data_root) =>
+            {
+                Situation::DiskNotMounted(path.display().to_string())
+            }
             LocalNodeState::Inactive if problems.is_in_docker_swarm => Situation::InDockerSwarm,
             _ if view
                 .local_manager

@@ -1,0 +1,52 @@
+//! Detects that the data directory's disk isn't mounted yet, which makes a member look like a new
+//! node.
+
+use std::{
+    fs,
+    path::{Path, PathBuf},
+};
+
+/// Returns a mount point from `/etc/fstab` that contains `data_root` and has nothing mounted on it.
+pub(super) fn find(data_root: &Path) -> Option<PathBuf> {
+    let read = |path| fs::read(path).map(|text| String::from_utf8_lossy(&text).into_owned());
+    let (expected, mounted) = (read("/etc/fstab").ok()?, read("/proc/self/mounts").ok()?);
+    find_in(&data_root.canonicalize().ok()?, &expected, &mounted)
+}
+
+fn find_in(data_root: &Path, expected: &str, mounted: &str) -> Option<PathBuf> {
+    // A chroot's table doesn't list its root directory.
+    mount_points(expected)
+        .filter(|point| point.parent().is_some() && data_root.starts_with(point))
+        .find(|point| !mount_points(mounted).any(|other| other == *point))
+}
+
+/// Parses a table in the format of fstab(5).
+fn mount_points(table: &str) -> impl Iterator<Item = PathBuf> {
+    let entries = table.lines().filter(|it| !it.trim_start().starts_with('#'));
+    let points = entries.filter_map(|entry| entry.split_whitespace().nth(1));
+    points.map(|point| point.replace("\\040", " ").into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_an_unmounted_disk_that_holds_the_data_directory_is_reported() {
+        let expected = "UUID=1 / ext4 defaults 0 1\n\n  #/dev/sdb /old ext4 defaults\n\
+            /dev/sdc\t/srv/\text4 nofail\n/dev/sdd /srv/my\\040disk xfs nofail\n\
+            /dev/sde /data xfs nofail\n/swap none swap sw\n";
+        let mounted = "/dev/sdc /srv ext4 rw 0 0\n";
+        for (data_root, missing) in [
+            ("/data", Some("/data")),
+            ("/data/waxseal", Some("/data")),
+            ("/srv/my disk/waxseal", Some("/srv/my disk")),
+            ("/srv/waxseal", None),
+            ("/database", None),
+            ("/old/waxseal", None),
+        ] {
+            let found = find_in(Path::new(data_root), expected, mounted);
+            assert_eq!(found, missing.map(PathBuf::from), "{data_root}");
+        }
+    }
+}
