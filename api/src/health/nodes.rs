@@ -42,7 +42,8 @@ pub(super) fn check(inputs: &Inputs, state: &State, findings: &mut Vec<Finding>)
                 node_subject(node),
             ));
         }
-        findings.extend(engine(node).filter(|_| !has(Code::EngineUnavailable)));
+        let is_explained = has(Code::EngineUnavailable) || has(Code::EngineLiveRestore);
+        findings.extend(engine(node).filter(|_| !is_explained));
         if !has(Code::ClockSkew) {
             findings.extend(clock(inputs, node));
         }

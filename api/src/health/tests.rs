@@ -111,6 +111,8 @@ async fn a_problem_on_a_host_is_found_until_its_node_stops_reporting_it() {
             "engine_authorization_bypassed",
             Code::EngineAuthorizationBypassed,
         ),
+        ("engine_live_restore", Code::EngineLiveRestore),
+        ("identity_mount_unlabeled", Code::IdentityMountUnlabeled),
         ("overlay_ports_closed", Code::OverlayPortsClosed),
         ("memory_unprotected", Code::MemoryUnprotected),
         ("instruction_ignored", Code::InstructionIgnored),

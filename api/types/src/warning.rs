@@ -53,6 +53,8 @@ pub enum WarningCode {
     StateAppearedLate,
     /// A node's Docker Engine can't run some or all of its containers.
     EngineUnavailable,
+    /// A node's Docker Engine can't join the cluster, because its `live-restore` option is on.
+    EngineLiveRestore,
     /// The Docker Engine's authorization plugins don't apply to cluster requests.
     EngineAuthorizationBypassed,
     /// This node has no session with a manager, so it can't get new tasks or report their status.
@@ -65,6 +67,8 @@ pub enum WarningCode {
     InstructionIgnored,
     /// A task on this node has a certificate or token file that is past half of its lifetime.
     IdentityRenewalOverdue,
+    /// SELinux keeps the containers on a node from reading their identities.
+    IdentityMountUnlabeled,
     /// This node has the manager role, but the manager component isn't running.
     ManagerNotRunning,
     /// The cluster was re-created without this manager.
@@ -310,6 +314,7 @@ mod tests {
         (WarningCode::LeftoverState, "leftover_state"),
         (WarningCode::StateAppearedLate, "state_appeared_late"),
         (WarningCode::EngineUnavailable, "engine_unavailable"),
+        (WarningCode::EngineLiveRestore, "engine_live_restore"),
         (
             WarningCode::EngineAuthorizationBypassed,
             "engine_authorization_bypassed",
@@ -321,6 +326,10 @@ mod tests {
         (
             WarningCode::IdentityRenewalOverdue,
             "identity_renewal_overdue",
+        ),
+        (
+            WarningCode::IdentityMountUnlabeled,
+            "identity_mount_unlabeled",
         ),
         (WarningCode::ManagerNotRunning, "manager_not_running"),
         (WarningCode::ManagerLeftBehind, "manager_left_behind"),

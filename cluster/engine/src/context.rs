@@ -150,6 +150,10 @@ pub struct EngineStatus {
     pub is_lost: bool,
     /// Why the engine can't run some or all of this node's containers, and how to fix it.
     pub problem: Option<String>,
+    /// True if the problem is the engine's `live-restore` option.
+    pub is_blocked_by_live_restore: bool,
+    /// True if the engine confines its containers with SELinux, as of the last check.
+    pub uses_selinux: bool,
     /// True if the engine is in a swarm that Docker manages and this host isn't in a cluster.
     pub is_in_docker_swarm: bool,
     /// Names of the engine's authorization plugins, as of the last check.
@@ -352,6 +356,17 @@ impl GateContext {
     pub(crate) fn set_is_in_docker_swarm(&self, value: bool) {
         self.status.send_if_modified(|status| {
             std::mem::replace(&mut status.is_in_docker_swarm, value) != value
+        });
+    }
+
+    pub(crate) fn set_uses_selinux(&self, value: bool) {
+        self.status
+            .send_if_modified(|status| std::mem::replace(&mut status.uses_selinux, value) != value);
+    }
+
+    pub(crate) fn set_is_blocked_by_live_restore(&self, value: bool) {
+        self.status.send_if_modified(|status| {
+            std::mem::replace(&mut status.is_blocked_by_live_restore, value) != value
         });
     }
 

@@ -59,6 +59,7 @@ pub struct Info {
     /// The engine's swarm membership.
     pub swarm: SwarmInfo,
     pub(crate) plugins: Plugins,
+    pub(crate) live_restore_enabled: bool,
     security_options: Option<Vec<String>>,
 }
 
@@ -66,13 +67,21 @@ impl Info {
     /// Returns the host's UID and GID for root in a container. Under `--userns-remap`, the engine's
     /// data root ends with them, as in `/var/lib/docker/100000.100000`.
     pub(crate) fn root_user(&self) -> (u32, u32) {
-        let mut options = self.security_options.iter().flatten();
-        let is_remapped = options.any(|option| option == "name=userns");
+        let is_remapped = self.has_security_option("name=userns");
         let ids = || {
             let (uid, gid) = self.docker_root_dir.rsplit('/').next()?.split_once('.')?;
             Some((uid.parse().ok()?, gid.parse().ok()?))
         };
         ids().filter(|_| is_remapped).unwrap_or_default()
+    }
+
+    /// Returns true if the engine confines its containers with SELinux.
+    pub(crate) fn uses_selinux(&self) -> bool {
+        self.has_security_option("name=selinux")
+    }
+
+    fn has_security_option(&self, option: &str) -> bool {
+        (self.security_options.iter().flatten()).any(|it| it == option)
     }
 }
 

@@ -66,6 +66,7 @@ pub use crate::{
         SwarmInfo as EngineSwarm, TaskContainer,
     },
     logs::LogStream,
+    membership::LIVE_RESTORE_WARNING,
     record::GateStore,
     release::{Certify, Release, Renewal},
 };

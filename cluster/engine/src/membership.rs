@@ -19,6 +19,11 @@ use crate::{
     docker::{DockerError, DockerSocket, Join, SwarmInfo},
 };
 
+/// The warning for an engine that has `live-restore` turned on.
+pub const LIVE_RESTORE_WARNING: &str = "this host's Docker Engine can't run a cluster's containers \
+    while live-restore is on; set \"live-restore\" to false in its daemon.json, and run `systemctl \
+    reload docker`";
+
 /// Interval between checks while the engine is in the desired state.
 const INTERVAL: Duration = Duration::from_secs(30);
 /// Interval between attempts to reach the desired state.
@@ -52,6 +57,8 @@ enum StepOutcome {
         limit: Option<String>,
     },
     OnItsWay,
+    /// The engine must join, but it refuses to while `live-restore` is on.
+    BlockedByLiveRestore,
 }
 
 /// Keeps the engine in the desired state. Never returns.
@@ -59,12 +66,19 @@ pub(crate) async fn keep(context: Arc<GateContext>, docker: DockerSocket) {
     let mut wanted = context.wanted.subscribe();
     loop {
         wanted.mark_unchanged();
-        let pause = match step(&context, &docker).await {
+        let outcome = step(&context, &docker).await;
+        let is_blocked = matches!(outcome, Ok(StepOutcome::BlockedByLiveRestore));
+        context.set_is_blocked_by_live_restore(is_blocked);
+        let pause = match outcome {
             Ok(StepOutcome::Reached { limit }) => {
                 context.set_problem(limit);
                 INTERVAL
             }
             Ok(StepOutcome::OnItsWay) => RETRY_INTERVAL,
+            Ok(StepOutcome::BlockedByLiveRestore) => {
+                context.set_problem(Some(LIVE_RESTORE_WARNING.to_owned()));
+                RETRY_INTERVAL
+            }
             Err(problem) => {
                 context.set_problem(Some(problem));
                 RETRY_INTERVAL
@@ -92,6 +106,7 @@ async fn step(context: &GateContext, docker: &DockerSocket) -> Result<StepOutcom
     };
     context.set_authorization_plugins(info.plugins.authorization.clone().unwrap_or_default());
     context.set_root_user(info.root_user());
+    context.set_uses_selinux(info.uses_selinux());
     context.set_data_root(&info.docker_root_dir);
     let known_id = context.node_id();
     let next = if *context.wanted.borrow() != wanted {
@@ -168,6 +183,7 @@ async fn step(context: &GateContext, docker: &DockerSocket) -> Result<StepOutcom
                 shell_word(format!("unix://{}", docker.path().display()))
             ));
         }
+        Step::Join(_) if info.live_restore_enabled => return Ok(StepOutcome::BlockedByLiveRestore),
         Step::Join(membership) => join(context, docker, membership).await?,
         Step::Leave => leave(context, docker).await?,
         Step::Foreign { is_manager } => {
@@ -277,16 +293,7 @@ async fn join(
         context.joining.lock().take();
         tracing::info!("this host's Docker Engine is now running this node's containers");
     }
-    joined.map_err(|error| {
-        let cure = match error.to_string() {
-            text if text.contains("live-restore") => {
-                ": set \"live-restore\" to false in its daemon.json and reload it with `systemctl \
-                 reload docker`"
-            }
-            _ => "",
-        };
-        format!("this host's Docker Engine failed to join: {error}{cure}")
-    })
+    joined.map_err(|error| format!("this host's Docker Engine failed to join: {error}"))
 }
 
 fn unreachable(error: &DockerError) -> String {

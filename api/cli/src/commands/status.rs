@@ -39,6 +39,21 @@ pub(crate) async fn warn_about_recovery(client: &Client) {
     }
 }
 
+/// Warns if the engine can't follow this node into its cluster. The node has already joined, so an
+/// error is ignored.
+pub(crate) async fn warn_about_live_restore(client: &Client) {
+    for warning in client
+        .status()
+        .await
+        .iter()
+        .flat_map(|it| &it.warning_details)
+    {
+        if warning.code == WarningCode::EngineLiveRestore {
+            output::note(format!("warning: {}", shown(&warning.message)));
+        }
+    }
+}
+
 pub(crate) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
     let raw: serde_json::Value = client.get("/waxseal/v1/status").await?;
     let is_locked = raw["state"] == LocalNodeState::Locked.as_str();

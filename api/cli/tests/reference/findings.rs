@@ -18,7 +18,7 @@ certificate has already expired, or when you use `--production`.
 ";
 
 /// Pairs of words in which the second looks like prose, but continues a command.
-const ARGUMENTS: [&str; 9] = [
+const ARGUMENTS: [&str; 10] = [
     "--autolock true",
     "--lifetime 96h",
     "--native-tasks off",
@@ -26,6 +26,7 @@ const ARGUMENTS: [&str; 9] = [
     "docker network",
     "join-token manager",
     "network create",
+    "reload docker",
     "reload waxseal",
     "systemctl reload",
 ];

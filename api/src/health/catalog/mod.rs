@@ -77,7 +77,8 @@ pub(super) fn causal_order(code: Code) -> u8 {
         | AddressMissing => 0,
         // These take nodes out of the cluster, or break tasks.
         RaftDiskFull | RaftLogProblem | ExternalCaFailing | NodeCaExpiring | NodesAwaitApproval
-        | NodeRevoked | NodeInOtherCluster | EngineUnavailable | VersionRejected => 1,
+        | NodeRevoked | NodeInOtherCluster | EngineUnavailable | EngineLiveRestore
+        | VersionRejected => 1,
         NodeDown | UnlockKeyOutdated | PeerUnlockUnavailable | SecretRefreshFailing => 2,
         NoQuorum | QuorumAtRisk | TwoManagers => 3,
         // Almost anything else can cause these.
@@ -251,6 +252,9 @@ pub(super) fn entry(code: Code) -> Entry {
             "The daemon hasn't loaded its state", "restart that node's daemon"),
         Code::EngineUnavailable => (Critical, Host, "", "Docker Engine is unavailable",
             "start or restart that node's Docker Engine"),
+        Code::EngineLiveRestore => (Critical, Host, "", "Docker Engine has live-restore turned on",
+            "on that node, set live-restore to false in /etc/docker/daemon.json, and run systemctl \
+             reload docker; containers keep running, and the engine joins automatically"),
         Code::EngineAuthorizationBypassed => (Warning, Host, "",
             "Authorization plugins don't apply",
             "give only administrators access to that node's socket; this warning remains until you \
@@ -270,6 +274,10 @@ pub(super) fn entry(code: Code) -> Entry {
             "A task's identity isn't being renewed",
             "on that node, restore the connection to the managers; if the identity still isn't \
              renewed, replace the task"),
+        Code::IdentityMountUnlabeled => (Critical, Host, "", "SELinux blocks service identities",
+            "drain that node, wait for its tasks to stop, and make it active again; if this \
+             finding returns, let the daemon's SELinux domain mount file systems as \
+             container_file_t"),
         Code::ManagerNotRunning => (Critical, Host, "", "A manager isn't running",
             "on that node, fix the cause and the manager starts automatically; to make the node a \
              worker instead, demote it"),

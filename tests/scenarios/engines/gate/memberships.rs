@@ -89,8 +89,25 @@ fn an_engine_follows_its_node_and_leaves_no_swarm_of_its_own() -> Result<()> {
             "sleep",
             "1000",
         ])?;
-        join()?;
+        let (token, own, remote) = (manager.worker_token()?, daemon.remote(), manager.remote());
+        let addresses = ["--listen-addr", &own, "--advertise-addr", &own];
+        let words = [
+            &["swarm", "join", "--token", &token, &remote],
+            &addresses[..],
+        ]
+        .concat();
+        let joined = daemon.cli.run(&words)?;
+        let said = joined.err();
+        ensure!(joined.code == 0 && said.contains("live-restore"), "{said}");
         warns(daemon, &["live-restore", "daemon.json"])?;
+        for node in [daemon, manager] {
+            let found = node.finds("engine_live_restore")?.to_string();
+            ensure!(
+                found.contains("reload") && !found.contains("restart"),
+                "{found}"
+            );
+            node.clears("engine_unavailable")?;
+        }
         live_restore(false)?;
         engine.signal(Signal::HUP)?;
         swarm.containers("web", 2)?;

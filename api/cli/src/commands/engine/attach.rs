@@ -8,7 +8,7 @@ use serde_json::Value;
 use tokio::time::timeout;
 use waxseal_api_types::{docker::LocalNodeState, status::NodeStatus};
 use waxseal_client::{Client, DEFAULT_SOCKET, Socket};
-use waxseal_daemon::{ENGINE_SOCKET_BEHIND, authorization_warning};
+use waxseal_daemon::{ENGINE_SOCKET_BEHIND, LIVE_RESTORE_WARNING, authorization_warning};
 
 use super::{
     host::{Host, SocketId},
@@ -51,7 +51,7 @@ pub(super) async fn attach(client: &Client, args: &AttachArgs) -> Result<(), Fai
     let (wait, args) = (args.wait, &args.common);
     let host = this_host(client)?;
     host.check_engine().await?;
-    warn_of_authorization_plugins(&host).await;
+    warn_of_engine_settings(&host).await;
     let before = status(client).await;
     let had_engine = has_engine(&host, before.as_ref());
     let steps = plan::attach(&host);
@@ -149,22 +149,28 @@ fn has_engine(host: &Host, status: Option<&NodeStatus>) -> bool {
     }
 }
 
-async fn warn_of_authorization_plugins(host: &Host) {
+async fn warn_of_engine_settings(host: &Host) {
     let engine = Client::new(Socket::at(host.engine()));
-    let warning = match engine.get::<Value>("/info").await {
-        Ok(info) => {
-            let plugins = Vec::<String>::deserialize(&info["Plugins"]["Authorization"]);
-            authorization_warning(&plugins.unwrap_or_default())
-        }
-        Err(error) => Some(format!(
+    let warnings = match engine.get::<Value>("/info").await {
+        Ok(info) => setting_warnings(&info),
+        Err(error) => vec![format!(
             "can't check whether the Docker Engine has authorization plugins, which don't see \
              cluster requests: {}",
             Failure::from(error).message
-        )),
+        )],
     };
-    if let Some(warning) = warning {
+    for warning in warnings {
         output::note(format!("warning: {}", shown(&warning)));
     }
+}
+
+fn setting_warnings(info: &Value) -> Vec<String> {
+    let plugins = Vec::<String>::deserialize(&info["Plugins"]["Authorization"]);
+    let mut warnings = Vec::from_iter(authorization_warning(&plugins.unwrap_or_default()));
+    if info["LiveRestoreEnabled"] == true {
+        warnings.push(LIVE_RESTORE_WARNING.to_owned());
+    }
+    warnings
 }
 
 fn warn_of_lock(steps: &[Step], status: Option<&NodeStatus>) {
@@ -260,6 +266,13 @@ mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
     use super::*;
+
+    #[test]
+    fn live_restore_gets_a_warning_only_while_it_is_on() {
+        let warnings = |on: bool| setting_warnings(&serde_json::json!({"LiveRestoreEnabled": on}));
+        assert_eq!(warnings(true), [LIVE_RESTORE_WARNING]);
+        assert!(warnings(false).is_empty());
+    }
 
     #[tokio::test]
     async fn the_wait_outlasts_a_daemon_that_is_still_starting() {

@@ -9,7 +9,7 @@ use waxseal_client::Client;
 use super::{AddressFlags, delivery, is_auto_locked, settings::SettingFlags};
 use crate::{
     commands::ca::warn_about_ca,
-    commands::status::warn_about_recovery,
+    commands::status::{warn_about_live_restore, warn_about_recovery},
     commands::swarm::keys,
     dry_run,
     failure::Failure,
@@ -134,6 +134,7 @@ async fn initialize(client: &Client, args: Args, result: &mut Value) -> Result<(
         warn_about_recovery(client).await;
         super::warn_about_keys(client).await;
     }
+    warn_about_live_restore(client).await;
     if args.ca_cert.is_some() {
         warn_about_ca(client).await;
     }

@@ -6,6 +6,7 @@ use waxseal_client::Client;
 
 use super::AddressFlags;
 use crate::{
+    commands::status::warn_about_live_restore,
     failure::Failure,
     input::TokenFlags,
     output::{self, Format, shown},
@@ -58,6 +59,7 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
         availability: &args.availability,
     };
     enter(client, &join).await?;
+    warn_about_live_restore(client).await;
     let local = client.info().await?.swarm;
     let role = if local.control_available {
         "manager"

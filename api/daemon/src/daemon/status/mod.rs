@@ -41,6 +41,10 @@ const SLOW_KEY_COMMAND: &str = "the unlock key file or command is slow, so its t
 const ENGINE_OFFLINE: &str = "this host's Docker Engine isn't connected to the daemon, but its \
     containers may still be running";
 
+const IDENTITIES_DENIED: &str = "SELinux keeps this node's containers from reading their \
+    identities, because the identities' mount isn't labeled for containers; drain this node and \
+    make it active again to replace the mount";
+
 const HUNG_DISK: &str = "this manager's disk isn't responding, so it can't store changes";
 
 const SLOW_DISK: &str = "this manager's disk is so slow that it delays changes, and this manager can't remain the leader";
@@ -240,15 +244,22 @@ impl Daemon {
         warnings.extend(self.unlock_warnings());
         let overdue = self.context.identities.summary().warning;
         warnings.extend(coded(WarningCode::IdentityRenewalOverdue, overdue));
-        if let Some(engine) = engine {
-            warnings.extend(coded(WarningCode::EngineUnavailable, &engine.problem));
+        if let Some((engine, gate)) = engine.zip(self.context.gate.as_ref()) {
+            let status = gate.status().borrow().clone();
+            let code = if status.is_blocked_by_live_restore {
+                WarningCode::EngineLiveRestore
+            } else {
+                WarningCode::EngineUnavailable
+            };
+            warnings.extend(coded(code, &engine.problem));
+            if status.uses_selinux && self.context.identities.is_denied_to_containers() {
+                warnings.push(WarningCode::IdentityMountUnlabeled.warning(IDENTITIES_DENIED));
+            }
             let bypassed = authorization_warning(&engine.authorization_plugins);
             warnings.extend(coded(WarningCode::EngineAuthorizationBypassed, bypassed));
-            let gates = self.context.gate.iter();
-            let unreachable = gates.flat_map(|gate| gate.status().borrow().unreachable.clone());
+            let unreachable = status.unreachable.into_iter();
             warnings.extend(unreachable.map(|other| unreachable_engine(&other)));
-            let mut gates = self.context.gate.iter();
-            let source = gates.find_map(|gate| gate.status().borrow().other_source);
+            let source = status.other_source;
             let own = (self.view().local_manager.as_ref()).map(|it| it.addresses.get());
             let source = source.filter(|it| own.is_some_and(|own| own.is_secondary_to(*it)));
             warnings.extend(source.map(|source| {

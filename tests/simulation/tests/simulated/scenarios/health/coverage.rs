@@ -11,6 +11,7 @@ use super::Code;
 const NOT_SIMULATED: &[Code] = &[
     // These need a Docker Engine.
     Code::EngineUnavailable,
+    Code::EngineLiveRestore,
     Code::EngineAuthorizationBypassed,
     Code::ContainerNotRunning,
     Code::ContainerUnmanaged,
@@ -27,6 +28,7 @@ const NOT_SIMULATED: &[Code] = &[
     Code::VersionUnread,
     // These need a task with a service identity, which is delivered through a real mount.
     Code::IdentityRenewalOverdue,
+    Code::IdentityMountUnlabeled,
     Code::IdentityRotationWaiting,
     Code::IdentitiesExpiring,
     Code::IdentitiesNotYetValid,
