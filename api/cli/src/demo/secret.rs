@@ -53,10 +53,12 @@ impl Workload<'_> {
         let new_file = " || (echo x >/run/secrets/new) 2>/dev/null";
         let is_read_only = self.is_native() && !identity::is_available();
         let new_file = if is_read_only { new_file } else { "" };
+        // Don't use `read` here. In BusyBox 1.38, it never returns when a trap calls it.
         format!(
             "f=/run/secrets/{SECRET_NAME}; report() {{ echo \"sha256 $(sha256sum <$f | cut \
-             -c1-64)\"; while read -r _ point kind options _; do case $point in {DIRECTORY}) ;; \
-             /run/secrets*) echo \"mount $point $kind $options\";; esac; done </proc/self/mounts; \
+             -c1-64)\"; set -f; set -- $(cut -d' ' -f2-4 /proc/self/mounts); \
+             while [ $# -ge 3 ]; do case $1 in {DIRECTORY}) ;; \
+             /run/secrets*) echo \"mount $1 $2 $3\";; esac; shift 3; done; \
              if (echo x >$f) 2>/dev/null{new_file}; then echo 'write allowed'; else echo 'write \
              denied'; fi; echo '{END_OF_REPORT}'; }}; trap report HUP; trap exit TERM; report; \
              while :; do sleep 86400 & wait; done"
