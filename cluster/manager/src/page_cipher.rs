@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use memfd_secret::MemfdSecret;
-use rustix::mm::{Advice, MapFlags, MlockFlags, ProtFlags};
+use rustix::mm::{Advice, MapFlags, ProtFlags};
 use waxseal_autolock::{NONCE_LEN, Sealer, TAG_LEN};
 use waxseal_cluster::PayloadCipher;
 use zeroize::{Zeroize, Zeroizing};
@@ -147,7 +147,7 @@ impl LockedPage {
         #[expect(unsafe_code, reason = "locks and configures the mapping created above")]
         // SAFETY: `base..base + PAGE_BYTES` is the mapping created above.
         unsafe {
-            rustix::mm::mlock_with(base, PAGE_BYTES, MlockFlags::empty()).map_err(lock_error)?;
+            rustix::mm::mlock(base, PAGE_BYTES).map_err(lock_error)?;
             rustix::mm::madvise(base, PAGE_BYTES, Advice::LinuxDontDump).map_err(lock_error)?;
             rustix::mm::madvise(base, PAGE_BYTES, Advice::LinuxWipeOnFork).map_err(lock_error)?;
         }
