@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use rustix::fs::{FallocateFlags, fallocate, fstat, ftruncate};
 use rustix::io::{Errno, pwrite};
-use rustix::process::{dumpable_behavior, set_dumpable_behavior};
+use rustix::process::{DumpableBehavior, set_dumpable_behavior};
 
 use super::error::{ChangeError, step};
 use super::survive::survive;
@@ -67,14 +67,14 @@ fn set_lease(file: BorrowedFd<'_>, kind: i32) -> Result<(), Errno> {
         Err(Errno::ACCESS) => {}
         done => return done,
     }
-    let (owner, dumpable) = (fstat(file)?.st_uid, dumpable_behavior()?);
+    let owner = fstat(file)?.st_uid;
     // SAFETY: the call takes only an integer, and it affects only this thread.
     let own = unsafe { libc::setfsuid(owner) };
     let done = try_set_lease(file, kind);
     // SAFETY: the same as above.
     unsafe { libc::setfsuid(own.cast_unsigned()) };
-    // A change of user resets this to the host's setting, which may allow core dumps.
-    set_dumpable_behavior(dumpable)?;
+    // A change of user resets this flag for the whole process, and the host may allow core dumps.
+    set_dumpable_behavior(DumpableBehavior::NotDumpable)?;
     done
 }
 
