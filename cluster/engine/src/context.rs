@@ -55,6 +55,8 @@ pub(crate) struct GateContext {
     pub(crate) restart_due: Notify,
     /// Signals that the engine has described itself in a new session.
     pub(crate) described: Notify,
+    /// Signals the removal of a leftover interface, which may have blocked the ingress network.
+    pub(crate) leftover_removed: Notify,
     pub(crate) wanted: watch::Sender<Wanted>,
     pub(crate) status: watch::Sender<EngineStatus>,
     pub(crate) statuses: Statuses,
@@ -195,6 +197,7 @@ impl GateContext {
             manager_overdue: AtomicBool::new(false),
             restart_due: Notify::new(),
             described: Notify::new(),
+            leftover_removed: Notify::new(),
             wanted: watch::Sender::default(),
             status: watch::Sender::new(status),
             statuses: Statuses::default(),

@@ -51,6 +51,7 @@ pub(crate) async fn remove(context: Arc<GateContext>) {
                         "removed an overlay interface that the Docker Engine left behind"
                     );
                     context.restart_due.notify_one();
+                    context.leftover_removed.notify_one();
                 }
                 Ok(Err(error)) => {
                     tracing::warn!(

@@ -1,6 +1,6 @@
 //! Tests the removal of overlay interfaces that an engine leaves behind.
 
-use std::{fs, time::Duration};
+use std::{fs, thread::sleep, time::Duration};
 
 use anyhow::{Result, ensure};
 use waxseal_tests::{EngineSwarm, eventually, scenario};
@@ -40,5 +40,37 @@ fn a_leftover_overlay_interface_is_removed() -> Result<()> {
             "{removed:?}"
         );
         Ok(())
+    })
+}
+
+#[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
+fn the_ingress_network_is_set_up_after_its_leftover_is_removed() -> Result<()> {
+    scenario("leftover-ingress", |scene| {
+        let mut swarm = EngineSwarm::gated(scene, 1, 0, &[], &[])?;
+        let has_mesh = |swarm: &EngineSwarm| {
+            eventually("the mesh is set up", Duration::from_secs(60), || {
+                let ingress = swarm.engines[0].docker.ok_line("network inspect ingress")?;
+                ensure!(ingress.contains("ingress-sbox"), "{ingress}");
+                Ok(())
+            })
+        };
+        has_mesh(&swarm)?;
+        let id = swarm
+            .docker()
+            .ok_line("network inspect -f {{.Id}} ingress")?;
+        swarm.engines[0].stop()?;
+        // It's removed only once it's down, so it outlasts the engine's first attempts.
+        let leftover = format!("vx-001000-{id:.5}");
+        swarm.switch.space(0).shell(&format!(
+            "ip link show {leftover} || ip link add {leftover} type vxlan id 4096 dstport 4789
+             ip link set {leftover} up"
+        ))?;
+        swarm.engines[0].up()?;
+        swarm.runs_containers(0)?;
+        sleep(Duration::from_secs(8));
+        let host = swarm.switch.space(0);
+        host.shell(&format!("ip link set {leftover} down"))?;
+        has_mesh(&swarm)
     })
 }

@@ -166,6 +166,13 @@ impl SessionMessages {
             self.repeats += 1;
         }
     }
+
+    /// Treats the ingress network as new. The engine doesn't retry a failed setup unless it gets
+    /// another message.
+    pub(crate) fn set_up_mesh_again(&mut self) {
+        self.wake();
+        self.mesh = None;
+    }
 }
 
 /// Returns true if this host has the engine's listen address, which may be assigned late.

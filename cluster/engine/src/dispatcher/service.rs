@@ -275,6 +275,7 @@ async fn send_session_messages(
             changed = cluster.changed() => if changed.is_err() { return },
             () = sender.closed() => return,
             Some(()) = OptionFuture::from(news.wake_at().map(sleep_until)) => news.wake(),
+            () = context.leftover_removed.notified() => news.set_up_mesh_again(),
         }
     }
 }
