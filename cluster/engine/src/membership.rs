@@ -21,8 +21,9 @@ use crate::{
 
 /// The warning for an engine that has `live-restore` turned on.
 pub const LIVE_RESTORE_WARNING: &str = "this host's Docker Engine can't run a cluster's containers \
-    while live-restore is on; set \"live-restore\" to false in its daemon.json, and run `systemctl \
-    reload docker`";
+    while live-restore is on; if dockerd has the --live-restore flag, remove it and restart the \
+    engine; otherwise, set \"live-restore\" to false in its daemon.json, and run `systemctl reload \
+    docker`";
 
 /// Interval between checks while the engine is in the desired state.
 const INTERVAL: Duration = Duration::from_secs(30);

@@ -253,8 +253,9 @@ pub(super) fn entry(code: Code) -> Entry {
         Code::EngineUnavailable => (Critical, Host, "", "Docker Engine is unavailable",
             "start or restart that node's Docker Engine"),
         Code::EngineLiveRestore => (Critical, Host, "", "Docker Engine has live-restore turned on",
-            "on that node, set live-restore to false in /etc/docker/daemon.json, and run systemctl \
-             reload docker; containers keep running, and the engine joins automatically"),
+            "if that node's dockerd has the --live-restore flag, remove it and restart the engine; \
+             otherwise, set live-restore to false in /etc/docker/daemon.json, and run systemctl \
+             reload docker; the engine then joins automatically"),
         Code::EngineAuthorizationBypassed => (Warning, Host, "",
             "Authorization plugins don't apply",
             "give only administrators access to that node's socket; this warning remains until you \

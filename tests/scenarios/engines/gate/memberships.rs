@@ -103,7 +103,7 @@ fn an_engine_follows_its_node_and_leaves_no_swarm_of_its_own() -> Result<()> {
         for node in [daemon, manager] {
             let found = node.finds("engine_live_restore")?.to_string();
             ensure!(
-                found.contains("reload") && !found.contains("restart"),
+                found.contains("--live-restore flag") && found.contains("systemctl reload docker"),
                 "{found}"
             );
             node.clears("engine_unavailable")?;
