@@ -32,6 +32,8 @@ fn a_disk_that_is_not_mounted_yet_is_not_mistaken_for_a_new_node() -> Result<()>
                 "{said}"
             );
         }
+        let error = (node.cli).fails(&["swarm", "init", "--advertise-addr", &node.remote()])?;
+        ensure!(error.contains("isn't mounted"), "{error}");
         fs::write(&fstab, "")?;
         let said = node.cli.run(&["status"])?.out();
         ensure!(said.contains("swarm init"), "{said}");

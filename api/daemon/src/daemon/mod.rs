@@ -244,8 +244,16 @@ impl Daemon {
     }
 
     /// Fails if cluster state appeared after the daemon started, such as from a disk mounted late
-    /// or a copied backup. Otherwise, a failed init or join would delete that state.
+    /// or a copied backup. Otherwise, a failed init or join would delete that state. Also fails if
+    /// the disk still isn't mounted, because mounting it would hide the new state.
     pub(crate) fn ensure_no_cluster_state(&self) -> Result<(), ClusterError> {
+        if let Some(point) = status::missing_mount::find(&self.context.config.data_root) {
+            return Err(ClusterError::Storage(format!(
+                "the data directory is on {}, which is in /etc/fstab but isn't mounted; mount it \
+                 and restart the daemon, or remove its line if you no longer use that disk",
+                point.display()
+            )));
+        }
         let swarm = self.context.storage.root.swarm();
         match self.context.storage.root.has_swarm() {
             Ok(false) => Ok(()),

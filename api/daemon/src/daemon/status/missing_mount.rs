@@ -7,16 +7,21 @@ use std::{
 };
 
 /// Returns a mount point from `/etc/fstab` that contains `data_root` and has nothing mounted on it.
-pub(super) fn find(data_root: &Path) -> Option<PathBuf> {
+pub(crate) fn find(data_root: &Path) -> Option<PathBuf> {
     let read = |path| fs::read(path).map(|text| String::from_utf8_lossy(&text).into_owned());
     let (expected, mounted) = (read("/etc/fstab").ok()?, read("/proc/self/mounts").ok()?);
-    find_in(&data_root.canonicalize().ok()?, &expected, &mounted)
+    find_in(data_root, &expected, &mounted)
 }
 
 fn find_in(data_root: &Path, expected: &str, mounted: &str) -> Option<PathBuf> {
+    // Resolve only the data directory and its parents. Other mount points may hang.
+    let resolve = |path: &Path| path.canonicalize().unwrap_or_else(|_| path.to_owned());
+    let resolved = resolve(data_root);
     // A chroot's table doesn't list its root directory.
     mount_points(expected)
-        .filter(|point| point.parent().is_some() && data_root.starts_with(point))
+        .filter(|point| data_root.starts_with(point) || resolved.starts_with(point))
+        .map(|point| resolve(&point))
+        .filter(|point| point.parent().is_some() && resolved.starts_with(point))
         .find(|point| !mount_points(mounted).any(|other| other == *point))
 }
 
@@ -34,19 +39,31 @@ mod tests {
     #[test]
     fn only_an_unmounted_disk_that_holds_the_data_directory_is_reported() {
         let expected = "UUID=1 / ext4 defaults 0 1\n\n  #/dev/sdb /old ext4 defaults\n\
-            /dev/sdc\t/srv/\text4 nofail\n/dev/sdd /srv/my\\040disk xfs nofail\n\
+            /dev/sdc\t/disks/\text4 nofail\n/dev/sdd /disks/my\\040disk xfs nofail\n\
             /dev/sde /data xfs nofail\n/swap none swap sw\n";
-        let mounted = "/dev/sdc /srv ext4 rw 0 0\n";
+        let mounted = "/dev/sdc /disks ext4 rw 0 0\n";
         for (data_root, missing) in [
             ("/data", Some("/data")),
             ("/data/waxseal", Some("/data")),
-            ("/srv/my disk/waxseal", Some("/srv/my disk")),
-            ("/srv/waxseal", None),
+            ("/disks/my disk/waxseal", Some("/disks/my disk")),
+            ("/disks/waxseal", None),
             ("/database", None),
             ("/old/waxseal", None),
         ] {
             let found = find_in(Path::new(data_root), expected, mounted);
             assert_eq!(found, missing.map(PathBuf::from), "{data_root}");
         }
+    }
+
+    #[test]
+    fn a_mount_point_can_be_a_link() {
+        let dir = tempfile::tempdir().unwrap();
+        let (disk, link) = (dir.path().join("disk"), dir.path().join("link"));
+        fs::create_dir_all(disk.join("waxseal")).unwrap();
+        std::os::unix::fs::symlink(&disk, &link).unwrap();
+        let (disk, data_root) = (disk.canonicalize().unwrap(), link.join("waxseal"));
+        let entry = |point: &Path| format!("/dev/sdc {} ext4 rw", point.display());
+        assert_eq!(find_in(&data_root, &entry(&link), &entry(&disk)), None);
+        assert_eq!(find_in(&data_root, &entry(&link), ""), Some(disk));
     }
 }

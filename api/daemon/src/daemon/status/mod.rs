@@ -4,7 +4,7 @@ pub(super) mod disk_space;
 pub(crate) mod expiry;
 pub(crate) mod host;
 mod log;
-mod missing_mount;
+pub(super) mod missing_mount;
 pub(crate) mod next_steps;
 pub(crate) mod view;
 
