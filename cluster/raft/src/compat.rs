@@ -11,9 +11,7 @@ use tonic::Status;
 use waxseal_raft_store::{LogId, Vote};
 
 use crate::{
-    group::Group,
     machine::Openraft,
-    timing::FOLLOWER_LEASE,
     types::{Appended, TypeConfig},
 };
 
@@ -31,12 +29,6 @@ pub(crate) async fn complete_heartbeat(
         Ok(Ok(appended)) => appended,
         Ok(Err(_)) | Err(_) => Ok(prev),
     }
-}
-
-/// openraft renews a lease after a restart only if it had saved the leader's vote. An older release
-/// grants leases before it saves that vote, and may have done so just before the upgrade.
-pub(crate) fn may_have_granted_lease(group: &Group) -> bool {
-    group.contacts.led_at().is_none() && group.started.elapsed() < FOLLOWER_LEASE
 }
 
 /// Takes over from an older leader, which resumes its lease if the transfer is slow. This therefore

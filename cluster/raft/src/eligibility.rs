@@ -15,7 +15,6 @@ use tokio::sync::RwLock;
 use waxseal_raft_store::LogId;
 
 use crate::{
-    compat,
     group::{AcknowledgedLog, Group},
     timing::{FOLLOWER_LEASE, UNFIT_DELAY},
     types::RaftId,
@@ -52,11 +51,17 @@ pub(crate) fn may_vote(group: &Group, term: u64, last: Option<LogId>) -> Result<
         Err(Ineligible::Diverged)
     } else if group.is_left_behind() {
         Err(Ineligible::LeftBehind)
-    } else if compat::may_have_granted_lease(group) {
+    } else if may_have_granted_lease(group) {
         Err(Ineligible::JustStarted)
     } else {
         check_log(group.contacts.acknowledged_log(), term, last)
     }
+}
+
+/// openraft renews a lease after a restart only if the saved vote says that its candidate won. A
+/// manager grants leases before it saves that, so it must wait out any lease from before the restart.
+fn may_have_granted_lease(group: &Group) -> bool {
+    group.contacts.led_at().is_none() && group.started.elapsed() < FOLLOWER_LEASE
 }
 
 fn check_log(
