@@ -116,7 +116,10 @@ fn state(inputs: &Inputs, cluster: Option<&State>) -> Option<Finding> {
         found.fix(format!(
             "ask an administrator to run waxseal doctor on {name}"
         ))
-    } else if code == Code::NoQuorum && local.situation.is_none() && has_running_majority(inputs) {
+    } else if code == Code::NoQuorum
+        && local.situation.is_none()
+        && has_running_majority(inputs, &[])
+    {
         found.fix(election_fix(inputs, cluster))
     } else {
         with_next_steps(inputs, found)
@@ -129,14 +132,16 @@ fn election_fix(inputs: &Inputs, cluster: Option<&State>) -> String {
         let node = cluster.and_then(|state| state.node(id));
         node.map_or_else(|| id.clone(), |node| name_or_id(node).to_owned())
     };
+    let is_running = |id: &String| inputs.probes.iter().all(|failed| !failed.contains_key(id));
     let slow = inputs.group.iter().flat_map(|group| &group.slow_disks);
-    let mut slow: Vec<_> = slow.map(name).collect();
-    slow.sort();
-    if slow.is_empty() {
+    let slow: Vec<_> = slow.filter(|id| is_running(id)).collect();
+    if has_running_majority(inputs, &slow) {
         return "enough managers are running, so check again in a moment; if there is still no \
                 leader, run waxseal status on each manager, and check the network between them"
             .to_owned();
     }
+    let mut slow: Vec<_> = slow.into_iter().map(name).collect();
+    slow.sort();
     format!(
         "enough managers are running, but slow disks on {} delay the election; reduce the load on \
          those disks, or use faster ones",
@@ -144,12 +149,12 @@ fn election_fix(inputs: &Inputs, cluster: Option<&State>) -> String {
     )
 }
 
-fn has_running_majority(inputs: &Inputs) -> bool {
+fn has_running_majority(inputs: &Inputs, except: &[&String]) -> bool {
     (inputs.group.iter().zip(&inputs.probes)).any(|(group, failed)| {
         let voters = group.members.iter().filter(|member| member.voter);
         let running = voters
             .clone()
-            .filter(|member| !failed.contains_key(&member.node_id));
+            .filter(|it| !failed.contains_key(&it.node_id) && !except.contains(&&it.node_id));
         running.count() > voters.count() / 2
     })
 }

@@ -186,7 +186,7 @@ pub enum WarningCode {
     PromotionWaiting,
     /// Part of the leader's work, such as scheduling, keeps failing.
     LeaderLoopFailing,
-    /// A manager's disk is too slow for it to remain the leader.
+    /// A manager's disk is so slow that it delays changes and elections.
     SlowDisk,
     /// A manager would need an operator if it restarted now.
     ManagerWouldStayLocked,

@@ -43,7 +43,7 @@ use crate::{
     types::{Leader, Log, RaftId, TypeConfig},
 };
 
-/// A leader transfers leadership if its median disk write takes longer than this.
+/// A leader looks for a faster manager if its median disk write takes longer than this.
 const SLOW_DISK_THRESHOLD: Duration = Duration::from_millis(500);
 /// A leader transfers leadership if a single write takes longer than this.
 const STALLED_DISK_THRESHOLD: Duration = Duration::from_secs(4);
@@ -248,13 +248,20 @@ impl Group {
         self.log.can_accept(MAX_COMMAND_BYTES).is_ok()
     }
 
-    /// Returns true if this manager's disk is too slow for it to remain the leader.
+    /// Returns true if this manager's disk is slow enough to delay changes noticeably.
     pub fn has_slow_disk(&self) -> bool {
         self.log.median_sync_latency() > Some(SLOW_DISK_THRESHOLD)
     }
 
     pub(crate) fn has_stalled_disk(&self) -> bool {
         self.log.current_write_time() > Some(STALLED_DISK_THRESHOLD)
+    }
+
+    /// Returns the median sync time, so that one slow write doesn't count unless it has stalled.
+    pub(crate) fn usual_sync_latency(&self) -> Duration {
+        let stalled = self.log.current_write_time();
+        let stalled = stalled.filter(|time| *time > STALLED_DISK_THRESHOLD);
+        (self.log.median_sync_latency().max(stalled)).unwrap_or_default()
     }
 
     /// Returns how long this manager expects a sync to take, as it tells the other members.

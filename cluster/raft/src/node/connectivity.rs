@@ -13,7 +13,12 @@ use tokio::time::{Instant, sleep, timeout};
 use waxseal_cluster::Backoff;
 use waxseal_wire::waxseal::{HelloRequest, ReachRequest, ReachResponse};
 
-use crate::{group::Lane, node::RaftNode, timing::QUORUM_CHECK_TIMEOUT, types::RaftId};
+use crate::{
+    group::Lane,
+    node::{RaftNode, transfer::is_clearly_faster},
+    timing::QUORUM_CHECK_TIMEOUT,
+    types::RaftId,
+};
 
 const SURVEY_INTERVAL: Duration = Duration::from_secs(5);
 /// Number of consecutive surveys that must choose the same successor.
@@ -130,9 +135,13 @@ impl RaftNode {
         let reports: BTreeMap<_, _> = reports.into_iter().flatten().collect();
         let reached = reports.iter().map(|(id, it)| (*id, it.voters.clone()));
         let survey = Survey(reached.chain([(me, own)]).collect());
-        // A voter with a slow disk or a wrong clock would immediately give up leadership.
+        // A voter with a much slower disk or a wrong clock would immediately give up leadership.
+        let is_slower = |id| {
+            let theirs = self.contacts.sync_latency(id);
+            theirs.is_none_or(|theirs| is_clearly_faster(self.usual_sync_latency(), theirs))
+        };
         let is_fit = |id| {
-            reports.get(&id).is_some_and(|response| !response.slow_disk)
+            (reports.get(&id)).is_some_and(|response| !(response.slow_disk && is_slower(id)))
                 && self.clocks.shares_time_with(id)
         };
         let members = self.members().into_iter().filter(|it| is_fit(it.raft_id));

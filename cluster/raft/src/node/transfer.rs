@@ -30,8 +30,13 @@ const POLL_INTERVAL: Duration = Duration::from_millis(2);
 pub(super) enum Successor {
     Any,
     Only(RaftId),
-    /// A voter whose disk is at least twice as fast. Anything less isn't worth an election.
+    /// A voter whose disk is clearly faster.
     Faster,
+}
+
+/// Returns true if a disk is so much faster than the leader's that it's worth an election.
+pub(super) fn is_clearly_faster(sync: Duration, leaders_sync: Duration) -> bool {
+    sync.saturating_mul(2) <= leaders_sync
 }
 
 impl RaftNode {
@@ -116,7 +121,7 @@ impl RaftNode {
     pub(super) fn successors(&self, to: Successor) -> Vec<RaftId> {
         let has_responded = |voter| self.contacts.responded_within(voter, FOLLOWER_LEASE);
         let is_faster = |voter| match self.contacts.sync_latency(voter) {
-            Some(theirs) => Some(theirs.saturating_mul(2)) <= self.log.expected_sync_latency(),
+            Some(theirs) => is_clearly_faster(theirs, self.usual_sync_latency()),
             // Any disk is better than a stalled one.
             None => self.has_stalled_disk(),
         };

@@ -47,7 +47,7 @@ const IDENTITIES_DENIED: &str = "SELinux keeps this node's containers from readi
 
 const HUNG_DISK: &str = "this manager's disk isn't responding, so it can't store changes";
 
-const SLOW_DISK: &str = "this manager's disk is so slow that it delays changes, and this manager can't remain the leader";
+const SLOW_DISK: &str = "this manager's disk is so slow that it delays changes and elections";
 
 /// Conditions that `waxseal status` reports with both a warning and a suggested fix.
 struct Problems {

@@ -110,6 +110,40 @@ fn a_slow_leader_transfers_only_to_a_clearly_faster_manager() -> Result<()> {
 
 #[test]
 #[ignore = "slow; run tests/run"]
+fn one_slow_write_does_not_move_leadership_to_an_equally_slow_disk() -> Result<()> {
+    simulate(|| {
+        let group = Managers::start(3, &[])?;
+        let leader = group.leader(0)?;
+        set_delays(&group, |_| 600);
+        write_some(&group, "usual")?;
+        set_delays(&group, |index| if index == leader { 1_500 } else { 600 });
+        next_write(&group.nodes[leader].engine, "outlier", LONG)?;
+        sleep(SOON);
+        ensure!(group.leader(0)? == leader, "leadership moved");
+        Ok(())
+    })
+}
+
+#[test]
+#[ignore = "slow; run tests/run"]
+fn leadership_moves_to_a_better_connected_manager_whose_disk_is_equally_slow() -> Result<()> {
+    simulate(|| {
+        let group = Managers::start(3, &[])?;
+        let (leader, followers) = (group.leader(0)?, group.followers()?);
+        set_delays(&group, |_| 600);
+        write_some(&group, "usual")?;
+        (group.nodes[leader].host).cut_to(group.nodes[followers[0]].host);
+        sleep(Duration::from_secs(60));
+        ensure!(group.leader(followers[1])? == followers[1], "no transfer");
+        for node in &group.nodes {
+            next_write(&node.engine, &node.name, SOON)?;
+        }
+        Ok(())
+    })
+}
+
+#[test]
+#[ignore = "slow; run tests/run"]
 fn doctor_names_the_disks_that_prevent_an_election() -> Result<()> {
     simulate(|| {
         let mut group = Managers::start(3, &[])?;
