@@ -349,7 +349,7 @@ impl TaskIdentities {
             is_new
         });
         if entry.endpoint.is_none() {
-            let endpoint = selinux::listen_for_containers(|| {
+            let listen = || {
                 let tokens = Arc::new(TaskTokens {
                     leader: Arc::clone(&self.leader),
                     task_id: task_id.to_owned(),
@@ -357,8 +357,16 @@ impl TaskIdentities {
                 });
                 let clock = Arc::clone(&self.clock);
                 Endpoint::serve(&layout.files, held.subscribe(), tokens, clock)
-            })?;
-            entry.endpoint = Some(endpoint);
+            };
+            let unlabeled = |error| {
+                warn!(
+                    task = task_id,
+                    %error,
+                    "containers that SELinux confines can't use the Workload API; allow the daemon \
+                     to create sockets of type container_t"
+                );
+            };
+            entry.endpoint = Some(selinux::listen_for_containers(listen, unlabeled)?);
         }
         Ok(())
     }

@@ -26,17 +26,27 @@ pub fn lacks_label(path: &Path) -> bool {
 }
 
 /// Calls `listen`, and lets containers connect to the socket that it creates. If that fails, calls
-/// it again without the label, because a confined daemon may not be allowed to use the label.
+/// it again without the label, because a confined daemon may not be allowed to use the label. In that
+/// case, also passes the first error to `unlabeled`.
 ///
 /// # Errors
 /// Returns the error from `listen`, or the OS error if this thread's label can't be reset.
-pub fn listen_for_containers<T>(listen: impl Fn() -> io::Result<T>) -> io::Result<T> {
-    if !is_defined(SOCKET_LABEL) || write(SOCKET_ATTRIBUTE, SOCKET_LABEL).is_err() {
+pub fn listen_for_containers<T>(
+    listen: impl Fn() -> io::Result<T>,
+    unlabeled: impl FnOnce(io::Error),
+) -> io::Result<T> {
+    if !is_defined(SOCKET_LABEL) {
         return listen();
     }
-    let labeled = listen();
-    write(SOCKET_ATTRIBUTE, "\n")?;
-    labeled.or_else(|_| listen())
+    let labeled = match write(SOCKET_ATTRIBUTE, SOCKET_LABEL) {
+        Ok(()) => {
+            let labeled = listen();
+            write(SOCKET_ATTRIBUTE, "\n")?;
+            labeled
+        }
+        Err(error) => Err(error),
+    };
+    labeled.or_else(|error| listen().inspect(|_| unlabeled(error)))
 }
 
 /// Returns the mount option that labels all files for containers.
