@@ -84,7 +84,7 @@ fn change_linked(task: &Task) {
 /// Runs this binary as root in a new user namespace, like a daemon in an unprivileged LXC container.
 fn run_in_user_namespace(_: &Task) {
     let mut child = Command::new("unshare")
-        .args(["--user", "sh", "-c", r#"read _; exec "$0" "$1""#])
+        .args(["--user", "--mount", "sh", "-c", r#"read _; exec "$0" "$1""#])
         .arg(std::env::current_exe().unwrap())
         .arg(USER_NAMESPACE)
         .stdin(Stdio::piped())
