@@ -7,7 +7,7 @@
 use std::{
     collections::BTreeMap,
     sync::atomic::{AtomicBool, Ordering},
-    time::Instant,
+    time::{Duration, Instant},
 };
 
 use parking_lot::Mutex;
@@ -19,6 +19,11 @@ use crate::{
     timing::{FOLLOWER_LEASE, UNFIT_DELAY},
     types::RaftId,
 };
+
+/// How many syncs an election may take. A vote needs two, and it can wait for two other candidates'.
+const ELECTION_SYNCS: u32 = 6;
+/// The slowest sync that an election waits for.
+const MAX_SYNC: Duration = Duration::from_secs(5);
 
 /// Why this manager stays out of an election.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -113,10 +118,21 @@ pub(crate) struct PreVotes {
 }
 
 impl PreVotes {
-    /// Records that this manager is voting, for itself or for another manager. The winner gets a
-    /// full lease to take over, because slow disks can need longer than the election timeout.
+    /// Records that this manager is voting, for itself or for another manager.
     pub(crate) fn record_vote(&self) {
         *self.voted_at.lock() = Some(Instant::now());
+    }
+
+    /// Returns true if the last election may still produce a leader, given this manager's disk and
+    /// `voter`'s. A new election would cancel it, and would take just as long.
+    fn is_electing(&self, group: &Group, voter: RaftId) -> bool {
+        let Some(voted_at) = *self.voted_at.lock() else {
+            return false;
+        };
+        let slowest = (group.log.expected_sync_latency()).max(group.contacts.sync_latency(voter));
+        let is_undecided = group.contacts.led_at() < Some(voted_at);
+        let sync = slowest.filter(|_| is_undecided).unwrap_or_default();
+        voted_at.elapsed() < FOLLOWER_LEASE + sync.min(MAX_SYNC) * ELECTION_SYNCS
     }
 
     /// Checks that openraft may count a pre-vote that `voter` has granted.
@@ -128,9 +144,7 @@ impl PreVotes {
             drop(self.in_flight.write().await);
         }
         may_lead(group)?;
-        let is_recent = |at: &Instant| at.elapsed() < FOLLOWER_LEASE;
-        let is_voting = self.voted_at.lock().as_ref().is_some_and(is_recent);
-        if is_voting || self.is_transferring.load(Ordering::Relaxed) {
+        if self.is_electing(group, voter) || self.is_transferring.load(Ordering::Relaxed) {
             return Err(Ineligible::Busy);
         }
         // Managers with an intact log and free disk space go first. The others must campaign
@@ -139,6 +153,7 @@ impl PreVotes {
             check_disk(group)?;
         }
         // If its log was deleted, this manager counts toward a quorum only if the others need it.
+        let is_recent = |at: &Instant| at.elapsed() < FOLLOWER_LEASE;
         let has_granted = |id: &RaftId| self.granted_at.lock().get(id).is_some_and(is_recent);
         if group.has_lost_files()
             && !group.with_quorum(|quorum| quorum.needs_me() || quorum.is_reached(has_granted))

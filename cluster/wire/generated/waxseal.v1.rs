@@ -2297,6 +2297,9 @@ pub struct VoteResponse {
     /// the callee's problems
     #[prost(message, repeated, tag = "4")]
     pub conditions: ::prost::alloc::vec::Vec<RaftCondition>,
+    /// the same as in BeatResponse
+    #[prost(uint64, tag = "5")]
+    pub sync_micros: u64,
 }
 /// A problem with a member's log or disk.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

@@ -161,6 +161,7 @@ impl Target {
         self.group
             .conditions
             .record_own(self.id, &response.conditions);
+        (self.group.contacts).record_sync_latency(self.id, response.sync_micros);
         codec::vote_response_in(response)
     }
 

@@ -191,6 +191,7 @@ impl RaftNode {
             granted: response.vote_granted,
             last: response.last_log_id.map(codec::log_id_out),
             conditions: self.conditions.own_report(),
+            sync_micros: self.sync_micros(),
         }
     }
 

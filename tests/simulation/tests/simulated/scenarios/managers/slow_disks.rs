@@ -6,9 +6,10 @@ use std::{
 };
 
 use anyhow::{Result, ensure};
+use serde_json::json;
 use waxseal_api_types::{WarningCode as Code, findings::Severity::Critical};
 use waxseal_simulation::simulate;
-use waxseal_tests::next_write;
+use waxseal_tests::{Engine, eventually};
 
 use crate::scenarios::{
     health::Doctor,
@@ -24,10 +25,21 @@ fn set_delays(group: &Managers, millis: impl Fn(usize) -> u64) {
     }
 }
 
+/// Waits until a write is acknowledged. One attempt can take as long as a slow disk needs.
+fn next_write(engine: &Engine, name: &str, limit: Duration) -> Result<()> {
+    let (engine, mut number) = (engine.clone().with_limit(limit), 0);
+    eventually("a write is acknowledged", limit, || {
+        number += 1;
+        let body = json!({"Name": format!("{name}-{number}"), "Data": "eA=="});
+        let created = engine.call("POST", "/secrets/create", Some(&body))?;
+        created.expect(201).map(drop)
+    })
+}
+
 /// Makes enough changes for the managers to measure their disks.
 fn write_some(group: &Managers, name: &str) -> Result<()> {
     let write = |index| next_write(&group.nodes[0].engine, &format!("{name}{index}"), LONG);
-    (0..16).try_for_each(|index| write(index).map(drop))
+    (0..16).try_for_each(write)
 }
 
 /// Kills the leader several times for each sync time. `is_slow` selects the disks with that time.
@@ -43,6 +55,7 @@ fn fails_over(managers: usize, is_slow: fn(usize) -> bool) -> Result<()> {
                 next_write(&other.engine, &format!("w{millis}-{round}"), LONG)?;
                 let limit = Duration::from_millis((20 * millis).max(10_000));
                 let took = began.elapsed();
+                println!("{took:?} at {millis} ms per sync");
                 ensure!(took <= limit, "{took:?} at {millis} ms per sync");
                 set_delays(&group, |_| 0);
                 group.nodes[leader].up()?;
