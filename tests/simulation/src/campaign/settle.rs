@@ -142,6 +142,7 @@ impl Cluster {
     fn tend(&mut self, name: HostName) -> Result<()> {
         let peer_error = self.name_peer_if_advised(name);
         let has_leader = self.leader().is_some() && self.must_have_quorum();
+        let has_lost_host = (self.recent_steps.iter()).any(|step| matches!(step, Step::Destroy(_)));
         let member = self.member(name)?;
         member.observe()?;
         let messages = [&member.status.warnings[..], peer_error.as_slice()].concat();
@@ -171,6 +172,11 @@ impl Cluster {
             LocalNodeState::Error if std::mem::take(&mut member.had_full_disk) => {
                 say(format_args!("  restarting {name} after its disk was full"));
                 member.node.restart()?;
+            }
+            // A join that continues in the background fails if its only manager is gone.
+            LocalNodeState::Error if has_lost_host && member.role.is_none() => {
+                say(format_args!("  the join of {name} has failed"));
+                member.node.cli.ok_line("swarm leave --force")?;
             }
             _ => return Ok(()),
         }
