@@ -259,9 +259,11 @@ impl Group {
 
     /// Returns the median sync time, so that one slow write doesn't count unless it has stalled.
     pub(crate) fn usual_sync_latency(&self) -> Duration {
-        let stalled = self.log.current_write_time();
-        let stalled = stalled.filter(|time| *time > STALLED_DISK_THRESHOLD);
-        (self.log.median_sync_latency().max(stalled)).unwrap_or_default()
+        let latency = match self.has_stalled_disk() {
+            true => self.log.expected_sync_latency(),
+            false => self.log.median_sync_latency(),
+        };
+        latency.unwrap_or_default()
     }
 
     /// Returns how long this manager expects a sync to take, as it tells the other members.
