@@ -259,9 +259,10 @@ impl Group {
 
     /// Returns the median sync time, so that one slow write doesn't count unless it has stalled.
     pub(crate) fn usual_sync_latency(&self) -> Duration {
-        let latency = match self.has_stalled_disk() {
-            true => self.log.expected_sync_latency(),
-            false => self.log.median_sync_latency(),
+        let latency = if self.has_stalled_disk() {
+            self.log.expected_sync_latency()
+        } else {
+            self.log.median_sync_latency()
         };
         latency.unwrap_or_default()
     }
