@@ -20,8 +20,8 @@ use crate::{
 };
 
 /// The warning for an engine that has `live-restore` turned on.
-pub const LIVE_RESTORE_WARNING: &str = "this host's Docker Engine can't run a cluster's containers \
-    while live-restore is on; if dockerd has the --live-restore flag, remove it and restart the \
+pub const LIVE_RESTORE_WARNING: &str = "this host's Docker Engine can't join a cluster, or restart \
+    in one, while live-restore is on; if dockerd has the --live-restore flag, remove it and restart the \
     engine; otherwise, set \"live-restore\" to false in its daemon.json, and run `systemctl reload \
     docker`";
 
@@ -58,7 +58,7 @@ enum StepOutcome {
         limit: Option<String>,
     },
     OnItsWay,
-    /// The engine must join, but it refuses to while `live-restore` is on.
+    /// While `live-restore` is on, the engine refuses to join, or to start if it has already joined.
     BlockedByLiveRestore,
 }
 
@@ -158,9 +158,10 @@ async fn step(context: &GateContext, docker: &DockerSocket) -> Result<StepOutcom
                 context.change_record(|record| record.set_addresses(&addresses));
             }
             context.forced_move.lock().take();
-            let degraded = info.swarm.degradation().map(str::to_owned);
-            return Ok(StepOutcome::Reached {
-                limit: degraded.or(limitation),
+            let limit = info.swarm.degradation().map(str::to_owned).or(limitation);
+            return Ok(match limit {
+                None if info.live_restore_enabled => StepOutcome::BlockedByLiveRestore,
+                limit => StepOutcome::Reached { limit },
             });
         }
         Step::Wait => {}

@@ -116,7 +116,10 @@ fn an_engine_follows_its_node_and_leaves_no_swarm_of_its_own() -> Result<()> {
             .ok(&["inspect", "--format", "{{.State.Running}}", "own"])?;
         ensure!(own == "true", "a user's own container ended");
         is_content(daemon)?;
-        Ok(())
+        // The engine accepts the option in a reload, but then fails at its next start.
+        live_restore(true)?;
+        engine.signal(Signal::HUP)?;
+        daemon.finds("engine_live_restore").map(drop)
     })
 }
 
