@@ -14,15 +14,15 @@ pub(crate) fn find(data_root: &Path) -> Option<PathBuf> {
 }
 
 fn find_in(data_root: &Path, expected: &str, mounted: &str) -> Option<PathBuf> {
-    // Resolve only the data directory and its parents. Other mount points may hang.
     let resolve = |path: &Path| path.canonicalize().unwrap_or_else(|_| path.to_owned());
-    let resolved = resolve(data_root);
-    // A chroot's table doesn't list its root directory.
+    let is_missing = |point: &PathBuf| !mount_points(mounted).any(|other| other == *point);
+    let data_root = resolve(data_root);
+    // Don't resolve a path that is mounted, because its file system may hang.
     mount_points(expected)
-        .filter(|point| data_root.starts_with(point) || resolved.starts_with(point))
+        .filter(|point| point.is_absolute() && is_missing(point))
         .map(|point| resolve(&point))
-        .filter(|point| point.parent().is_some() && resolved.starts_with(point))
-        .find(|point| !mount_points(mounted).any(|other| other == *point))
+        // A chroot's table doesn't list its root directory.
+        .find(|point| point.parent().is_some() && data_root.starts_with(point) && is_missing(point))
 }
 
 /// Parses a table in the format of fstab(5).
@@ -64,6 +64,8 @@ mod tests {
         let (disk, data_root) = (disk.canonicalize().unwrap(), link.join("waxseal"));
         let entry = |point: &Path| format!("/dev/sdc {} ext4 rw", point.display());
         assert_eq!(find_in(&data_root, &entry(&link), &entry(&disk)), None);
-        assert_eq!(find_in(&data_root, &entry(&link), ""), Some(disk));
+        for data_root in [data_root, disk.join("waxseal")] {
+            assert_eq!(find_in(&data_root, &entry(&link), ""), Some(disk.clone()));
+        }
     }
 }
