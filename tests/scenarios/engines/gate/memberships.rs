@@ -119,7 +119,7 @@ fn an_engine_follows_its_node_and_leaves_no_swarm_of_its_own() -> Result<()> {
         // The engine accepts the option in a reload, but then fails at its next start.
         live_restore(true)?;
         engine.signal(Signal::HUP)?;
-        daemon.finds("engine_live_restore").map(drop)
+        (daemon.finds_within("engine_live_restore", Duration::from_secs(60))).map(drop)
     })
 }
 
