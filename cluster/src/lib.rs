@@ -82,16 +82,16 @@ pub use state::{
     },
 };
 pub use trust::{
+    change_policy::RotationOptions,
     external_ca::{SignerProbe, signer_urls},
     join_tokens::{
         LimitedTokenStatus, MAX_LIMITED_TOKENS, MAX_TOKEN_CIDRS, MAX_TOKEN_TTL_SECS,
         MAX_TOKEN_USES, RESERVATION_SECS, TokenRefusal,
     },
     root::{
-        COMPROMISED_TIMEOUT, MAX_PAST_ROOTS, Renewed, RotationOptions, TokenSecrets,
-        abort_rotation, change_issuer, close_issuers, closing_time, finish_rotation,
+        MAX_PAST_ROOTS, TokenSecrets, abort_rotation, change_issuer, finish_rotation,
         is_closed_issuer, issuer_rules, node_certificate_expiry, requires_certificate_record,
-        start_rotation,
+        start_rotation, withdraw_expiring_roots,
     },
     signing_ca::{SigningCa, signing_certificate, signing_issuer},
 };

@@ -13,7 +13,7 @@ use waxseal_cluster::{
     trust::{
         admission::{Blocker, blockers},
         ca_change::verifier_of,
-        keys,
+        change_policy, keys,
         unlock_key::{self, name_or_id},
     },
 };
@@ -197,9 +197,14 @@ fn approvals(inputs: &Inputs, state: &State, findings: &mut Vec<Finding>) {
 }
 
 fn root_rotation(inputs: &Inputs, state: &State, cluster: &Cluster) -> Option<Finding> {
-    let rotation = cluster.rotation()?;
+    let rotation = change_policy::running(cluster)?;
+    let what = match cluster.rotation() {
+        Some(_) => "the root rotation",
+        None if rotation.options.compromised => "the replacement of a compromised issuer",
+        None => return None,
+    };
     let wait = rotation_wait_reason(state, inputs.now)?;
-    let text = format!("the root rotation is waiting for {wait}");
+    let text = format!("{what} is waiting for {wait}");
     let mut found = finding(Code::RootRotationWaiting, text);
     if has_blocked_nodes(state, inputs.now) {
         found = found.fix("approve each node that is waiting to rejoin");

@@ -8,19 +8,19 @@ mod commands;
 use axum::{extract::State, response::Response};
 use time::{Duration, OffsetDateTime};
 use waxseal_api_types::ca::{
-    CaCertificate, NodeContact, NodeProgress, OpenIssuer, PastRoot, RootStatus, RotationPlan,
-    RotationState, SignerError,
+    CaCertificate, ChangeOptions, NodeContact, NodeProgress, OpenIssuer, PastRoot, RootStatus,
+    RotationPlan, RotationState, SignerError,
 };
 use waxseal_ca::{
     BundleDigest, CaKind, CaValidity, IssuerInfo, Role,
     rotation::{self, Contact, Kind, Member, Plan, Progress, Wait},
 };
 use waxseal_cluster::{
-    SigningCa, closing_time, counted, date_time,
-    objects::{Cluster as ClusterObject, Laggards, PastIssuer, RootCa, RootRotation},
+    RotationOptions, SigningCa, counted, date_time,
+    objects::{Cluster as ClusterObject, Laggards, PastIssuer, RootCa},
     plan::{rotation_view, unprepared_nodes},
     signing_certificate,
-    trust::{admission::blockers, ca_change, expiry::ClusterCa},
+    trust::{admission::blockers, ca_change, change_policy, expiry::ClusterCa},
 };
 
 pub(crate) use self::commands::rotate_to;
@@ -38,6 +38,9 @@ use crate::{
         enums::SharedEnum,
     },
 };
+
+const LEAKED_SIGNER: &str = "the signing key is marked as compromised, but its rotation was \
+    canceled; replace it with `waxseal ca rotate`";
 
 pub(crate) fn routes() -> Routes {
     Routes::new()
@@ -94,7 +97,7 @@ fn status_of(state: &waxseal_cluster::State, now: OffsetDateTime) -> Option<Root
     let nodes = view.members.iter().zip(&plan.progress).zip(names).map(
         |((member, progress), (hostname, error))| {
             let context = NodeContext {
-                rotating: view.rotation.is_some(),
+                rotating: cluster.rotation().is_some(),
                 progress: *progress,
                 is_unprepared: unprepared.contains(&member.node_id),
                 error: &error,
@@ -123,13 +126,11 @@ fn status_of(state: &waxseal_cluster::State, now: OffsetDateTime) -> Option<Root
     Some(status)
 }
 
-/// Returns the condition that a root rotation is waiting for, if one is in progress.
+/// Returns the condition that a change of the CA is waiting for, if one is in progress.
 pub(crate) fn rotation_wait_reason(
     state: &waxseal_cluster::State,
     now: OffsetDateTime,
 ) -> Option<String> {
-    // Avoid scanning every node unless a rotation is in progress.
-    state.cluster()?.rotation()?;
     status_of(state, now)?.waits_for
 }
 
@@ -152,7 +153,14 @@ fn summary(
 ) -> RootStatus {
     let rotation = root.root_rotation.as_ref();
     let time = |at: Option<&_>| at.and_then(date_time);
-    let started_at = time(rotation.and_then(|r| r.started_at.as_ref()));
+    let change = change_policy::running(cluster);
+    let started_at = change.and_then(|it| date_time(&it.started_at?));
+    let stored = change.map(|it| it.options).unwrap_or_default();
+    let options = describe(stored);
+    let mut warnings = ca_change::warnings(SigningCa::of(cluster), now);
+    if rotation.is_none() && ca_change::is_signer_leaked(cluster) {
+        warnings.push(LEAKED_SIGNER.to_owned());
+    }
     let digest = |pem: &[u8]| BundleDigest::of(pem).to_string();
     let past_roots = cluster.past_roots.iter().map(|past| PastRoot {
         digest: digest(&past.ca_cert),
@@ -168,7 +176,7 @@ fn summary(
     RootStatus {
         rotating: rotation.is_some(),
         signer: signer(cluster).to_owned(),
-        warnings: ca_change::warnings(SigningCa::of(cluster), now),
+        warnings,
         signer_trouble: trouble,
         root_digest: digest(&root.ca_cert),
         target_digest: rotation.map(|rotation| digest(&rotation.ca_cert)),
@@ -180,31 +188,37 @@ fn summary(
             .map(|ca| ca_certificate(ca, now))
             .collect(),
         started_at: started_at.map(time_text),
-        deadline: time(rotation.and_then(|r| r.deadline.as_ref())).map(time_text),
-        laggards: match rotation.map(RootRotation::laggards).unwrap_or_default() {
-            Laggards::Wait => "wait",
-            Laggards::Quarantine => "quarantine",
-            Laggards::Evict => "evict",
-        }
-        .to_owned(),
-        pace: rotation.map(|r| r.pace).filter(|pace| *pace > 0),
-        compromised: rotation.is_some_and(|rotation| rotation.compromised),
+        deadline: options.deadline,
+        laggards: options.laggards,
+        pace: options.pace,
+        compromised: options.compromised,
         nodes_total: nodes.len(),
         nodes_done: done,
-        waits_for: (plan.wait).map(|wait| wait_text(wait, rotation, has_blocked_nodes(state, now))),
+        waits_for: (plan.wait).map(|wait| wait_text(wait, stored, has_blocked_nodes(state, now))),
         wait_cause: plan.wait.map(wait_cause),
         estimated_end: started_at
             .filter(|_| matches!(plan.wait, Some(Wait::Members { .. })))
             .and_then(|start| estimate(start, now, done, nodes.len()))
             .map(time_text),
         past_roots: past_roots.collect(),
-        open_issuers: cluster
-            .past_issuers
-            .iter()
-            .filter(|past| !past.closed)
+        open_issuers: change_policy::open_issuers(cluster)
             .map(|past| open_issuer(past, &nodes))
             .collect(),
         nodes,
+    }
+}
+
+fn describe(options: RotationOptions) -> ChangeOptions {
+    let laggards = match options.laggards {
+        Laggards::Wait => "wait",
+        Laggards::Quarantine => "quarantine",
+        Laggards::Evict => "evict",
+    };
+    ChangeOptions {
+        deadline: options.deadline.as_ref().and_then(date_time).map(time_text),
+        laggards: laggards.to_owned(),
+        pace: Some(options.pace).filter(|pace| *pace > 0),
+        compromised: options.compromised,
     }
 }
 
@@ -219,20 +233,15 @@ fn ca_certificate(ca: &ClusterCa, now: OffsetDateTime) -> CaCertificate {
 }
 
 /// Describes a previous issuer that is still trusted, and the nodes that still depend on it.
-/// Offline nodes don't keep a compromised issuer trusted.
 fn open_issuer(past: &PastIssuer, nodes: &[NodeProgress]) -> OpenIssuer {
-    let holds_open = |node: &&NodeProgress| {
-        use RotationState::{Away, Done, NeverSeen, Quarantined};
-        let waits = !past.compromised || !matches!(node.progress, Away | NeverSeen | Quarantined);
-        node.progress != Done && waits
-    };
-    let holders = nodes.iter().filter(holds_open);
+    use RotationState::{Done, Quarantined};
+    let holders = (nodes.iter()).filter(|node| !matches!(node.progress, Done | Quarantined));
     OpenIssuer {
         digest: BundleDigest::of(&past.cert).to_string(),
         was_target: past.target,
         compromised: past.compromised,
         retired_at: past.retired_at.as_ref().and_then(date_time).map(time_text),
-        closes_at: closing_time(past).map(time_text),
+        closes_at: past.closes_at.as_ref().and_then(date_time).map(time_text),
         kept_open_by: holders.map(|node| node.id.clone()).collect(),
     }
 }
@@ -261,10 +270,9 @@ fn estimate(
     now.checked_add(each * left)
 }
 
-fn wait_text(wait: Wait, rotation: Option<&RootRotation>, has_blocked: bool) -> String {
+fn wait_text(wait: Wait, options: RotationOptions, has_blocked: bool) -> String {
     // If the operator already set a deadline, show it instead of giving advice.
-    let deadline = rotation.and_then(|rotation| rotation.deadline.as_ref());
-    let end = deadline.and_then(date_time).map(|end| {
+    let end = options.deadline.as_ref().and_then(date_time).map(|end| {
         let (date, (hour, minute, second)) = (end.date(), end.time().as_hms());
         format!("{date} {hour:02}:{minute:02}:{second:02} UTC")
     });
@@ -377,7 +385,7 @@ fn reason(member: &Member<'_>, progress: Progress, error: &str, now: OffsetDateT
             "missed the rotation; run `docker swarm leave` on the node and join again".to_owned()
         }
         Progress::Quarantined => {
-            "missed the rotation; it must prove possession of its previous key to rejoin".to_owned()
+            "missed the rotation; `waxseal node ls` shows how it can return".to_owned()
         }
     };
     match member.clock_ahead {
@@ -494,14 +502,17 @@ mod tests {
     #[test]
     fn a_rotation_with_a_deadline_gets_no_hint_to_set_one() {
         let waits = |deadline| {
-            let rotation = RootRotation {
+            let options = RotationOptions {
                 deadline,
-                ..RootRotation::default()
+                ..RotationOptions::default()
             };
-            wait_text(Wait::Absent { count: 2 }, Some(&rotation), false)
+            wait_text(Wait::Absent { count: 2 }, options, false)
         };
         assert!(waits(None).contains("--laggards quarantine"));
-        assert!(!wait_text(Wait::Absent { count: 1 }, None, true).contains("quarantine"));
+        assert!(
+            !wait_text(Wait::Absent { count: 1 }, RotationOptions::default(), true)
+                .contains("quarantine")
+        );
         let end = timestamp(OffsetDateTime::UNIX_EPOCH + Duration::seconds(61));
         assert_eq!(
             waits(Some(end)),

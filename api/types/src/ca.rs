@@ -11,6 +11,7 @@ use crate::{Concealed, DateTime};
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct RootStatus {
+    /// True during a root rotation. The deadline and the other options also apply to `open_issuers`.
     pub rotating: bool,
     /// The current issuer: `root`, `intermediate`, or `external CA`.
     pub signer: String,
@@ -157,7 +158,7 @@ string_enums! {
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct RotateRequest {
-    /// True to change the current rotation's deadline or limits instead of starting a new one.
+    /// True to change only the options of the change in progress.
     pub running: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub deadline_secs: Option<u64>,
@@ -196,10 +197,23 @@ pub struct RotationPlan {
     pub verdicts: Vec<CaVerdict>,
     /// The IDs and names of the nodes that would have to join again.
     pub must_rejoin: Vec<String>,
+    /// How the change would end. Omitted if it wouldn't wait for any nodes.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub options: Option<ChangeOptions>,
     pub warnings: Vec<String>,
     /// The reason that the request would be rejected.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
+}
+
+/// The options of a change. They have the same meaning as in the status of the root CA.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct ChangeOptions {
+    pub deadline: Option<DateTime>,
+    pub laggards: String,
+    pub pace: Option<u32>,
+    pub compromised: bool,
 }
 
 /// One program's verdict on a CA.

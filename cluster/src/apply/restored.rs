@@ -22,8 +22,9 @@ use crate::{
     reported_feature_level,
     state::{State, meta::Stamp},
     trust::{
+        change_policy::{RotationOptions, clear_deadline},
         history,
-        root::{RotationOptions, pin_join_tokens, replace_unusable_root, start_rotation},
+        root::{pin_join_tokens, replace_unusable_root, start_rotation},
         unlock_key,
     },
 };
@@ -263,11 +264,9 @@ fn next_incarnation(old: &Cluster, now: &Timestamp) -> u64 {
 }
 
 fn restore_root(cluster: &mut Cluster, root: RestoredRoot, now: Timestamp) {
-    let current = cluster.root_ca.as_mut();
+    clear_deadline(cluster);
     let mut options = RotationOptions::default();
-    if let Some(running) = current.and_then(|root| root.root_rotation.as_mut()) {
-        // The deadline has probably passed and would quarantine workers that can't renew yet.
-        running.deadline = None;
+    if let Some(running) = cluster.rotation() {
         options.laggards = running.laggards();
         options.pace = running.pace;
         options.compromised = running.compromised;

@@ -10,18 +10,19 @@ use waxseal_ca::{
 
 use crate::{
     SigningCa, State, date_time,
-    objects::{
-        self, Cluster, IssuanceState, Node, NodeRole, NodeState, RootRotation,
-        nodes::is_uncertified,
-    },
+    objects::{self, Cluster, IssuanceState, Node, NodeRole, NodeState, nodes::is_uncertified},
     state::feature_level::is_waxseal_node,
-    trust::{ca_change::follows_history, signing_ca::lists_root},
+    trust::{
+        ca_change::follows_history,
+        change_policy::{self, RunningChange},
+        signing_ca::lists_root,
+    },
 };
 
 /// How long online nodes have to trust an announced root, regardless of the deadline.
 const MIN_ANNOUNCEMENT: Duration = Duration::seconds(30);
 
-/// Returns all nodes that were ever issued a certificate, and the options of any rotation in
+/// Returns all nodes that were ever issued a certificate, and the options of any change in
 /// progress. Nodes without a certificate don't need to rotate, as the new root will sign theirs.
 ///
 /// `target` is the root that should sign every leaf certificate. `window` is the default limit on
@@ -33,7 +34,7 @@ pub fn rotation_view<'a>(
     window: usize,
     now: OffsetDateTime,
 ) -> View<'a> {
-    let rotation = cluster.rotation();
+    let rotation = change_policy::running(cluster);
     let key = PublicKeyDigest::of_spki(&target.public_key_der);
     let chain = str::from_utf8(SigningCa::of(cluster).issuer_chain).unwrap_or_default();
     let mut view = View {
@@ -90,12 +91,12 @@ pub fn unprepared_nodes<'a>(state: &State, cluster: &Cluster, view: &View<'a>) -
     .collect()
 }
 
-fn options(rotation: &RootRotation) -> Options {
+fn options(change: RunningChange) -> Options {
     let time = |at: &Option<_>| at.as_ref().and_then(date_time);
     Options {
-        started_at: time(&rotation.started_at).unwrap_or(OffsetDateTime::UNIX_EPOCH),
-        deadline: time(&rotation.deadline),
-        laggards: match rotation.laggards() {
+        started_at: time(&change.started_at).unwrap_or(OffsetDateTime::UNIX_EPOCH),
+        deadline: time(&change.options.deadline),
+        laggards: match change.options.laggards {
             objects::Laggards::Wait => Laggards::Wait,
             objects::Laggards::Quarantine => Laggards::Quarantine,
             objects::Laggards::Evict => Laggards::Evict,
@@ -103,8 +104,8 @@ fn options(rotation: &RootRotation) -> Options {
     }
 }
 
-fn pace(rotation: &RootRotation) -> Option<NonZeroUsize> {
-    NonZeroUsize::new(usize::try_from(rotation.pace).ok()?)
+fn pace(change: RunningChange) -> Option<NonZeroUsize> {
+    NonZeroUsize::new(usize::try_from(change.options.pace).ok()?)
 }
 
 fn member<'a>(node: &'a Node, target: &PublicKeyDigest, chain: &str) -> Member<'a> {

@@ -9,16 +9,18 @@ use waxseal_ca::{
 };
 
 use super::{
+    change_policy::{self, Request, RotationOptions, open_issuers},
     expiry::node_cas,
-    history::compromised_in_the_past,
+    history::{compromised_in_the_past, compromised_issuers},
     root::{
-        COMPROMISED_TIMEOUT, RotationOptions, TokenSecrets, change_issuer, replace_root,
+        TokenSecrets, abort_rotation, change_issuer, mark_issuers_compromised, replace_root,
         start_rotation,
     },
     signing_ca::{SigningCa, lists_root},
 };
 use crate::{
-    ISSUERS_LEVEL, REVOCATION_LEVEL, ROOTS_LEVEL, ROTATION_LEVEL, Refusal, TRUST_LEVEL, node_name,
+    ISSUERS_LEVEL, RELEASE_0_5_LEVEL, REVOCATION_LEVEL, ROOTS_LEVEL, ROTATION_LEVEL, Refusal,
+    TRUST_LEVEL, node_name,
     objects::{Cluster, Node, NodeRole, NodeState, nodes::is_uncertified},
     reported_feature_level, timestamp,
 };
@@ -32,8 +34,8 @@ const REPLACE_FIRST: &str = "nodes need their current certificates to follow thi
     again with it";
 
 const COMPROMISE_RUNNING: &str = "a rotation is replacing a compromised root; wait for it to \
-    finish, or cancel it with `waxseal ca rotate --abort` and rotate again with `--compromised` \
-    after this change";
+    finish, or cancel it with `waxseal ca rotate --abort`, make this change without \
+    `--compromised`, and then rotate again with that flag";
 
 /// How the nodes get from one CA to the next.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -46,17 +48,6 @@ pub enum Method {
     Announced,
     /// The root is replaced first, because nodes can't renew under the old root or don't need to.
     Immediate,
-}
-
-/// What the operator asked for, apart from the CA.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct Request {
-    /// The options for the rotation.
-    pub options: RotationOptions,
-    /// True if the change may strand nodes that can't follow it.
-    pub leaves_behind: bool,
-    /// True if the change is part of creating the cluster.
-    pub is_new_cluster: bool,
 }
 
 /// The circumstances of a change.
@@ -135,14 +126,43 @@ pub fn verifier_of(node: &Node) -> Option<Verifier> {
     })
 }
 
+/// Returns true if the operator has reported that the key that nodes trust now is compromised.
+pub fn is_signer_leaked(cluster: &Cluster) -> bool {
+    cluster.rotation().is_some_and(|it| it.compromised)
+        || signer_key(cluster).is_some_and(|key| cluster.leaked_signer == key.as_bytes())
+}
+
+fn signer_key(cluster: &Cluster) -> Option<PublicKeyDigest> {
+    PublicKeyDigest::of_certificate_pem(SigningCa::current(cluster).certificate())
+}
+
+/// Keeps the report of a leak after a change that may have canceled its rotation.
+fn remember_leak(old: &Cluster, new: &mut Cluster) {
+    let key = signer_key(old).filter(|_| is_signer_leaked(old));
+    if let Some(key) = key.filter(|_| old.feature_level >= RELEASE_0_5_LEVEL) {
+        new.leaked_signer = key.as_bytes().into();
+    }
+}
+
+/// Cancels the root rotation. Its deadline is dropped, unless it also applies to a leaked issuer.
+pub fn cancel(cluster: &Cluster, now: OffsetDateTime) -> Cluster {
+    let mut new = cluster.clone();
+    abort_rotation(&mut new, timestamp(now));
+    remember_leak(cluster, &mut new);
+    let has_leak = open_issuers(&new).any(|past| past.compromised);
+    let kept = change_policy::running(cluster).filter(|_| has_leak);
+    change_policy::store(&mut new, kept.map(|it| it.options).unwrap_or_default());
+    new
+}
+
 /// Checks that a new CA's chain has no leaked key. If `has_leaked` is true, the current signing key
 /// is also treated as leaked.
-///
-/// # Errors
-/// Returns [`Refusal::Invalid`] with the name of the certificate.
-pub fn check_leaked_keys(cluster: &Cluster, chain: &[u8], has_leaked: bool) -> Result<(), Refusal> {
+fn check_leaked_keys(cluster: &Cluster, chain: &[u8], has_leaked: bool) -> Result<(), Refusal> {
     let current = keys_in(&SigningCa::current(cluster).chain_pem());
-    let earlier = compromised_in_the_past(cluster).filter(|key| !current.contains(key));
+    let canceled =
+        <[u8; 32]>::try_from(&cluster.leaked_signer[..]).map(PublicKeyDigest::from_bytes);
+    let earlier = compromised_in_the_past(cluster).chain(canceled);
+    let earlier = earlier.filter(|key| !current.contains(key));
     let leaked = Vec::from_iter(earlier.chain(current.first().copied().filter(|_| has_leaked)));
     let new = CaValidity::all_from_pem(CaKind::Root, chain);
     match new.iter().find(|ca| leaked.contains(&ca.key)) {
@@ -162,24 +182,15 @@ pub(crate) fn follows_history(node: &Node) -> bool {
 
 impl Context<'_> {
     /// Plans a change. `secrets` are for new join tokens.
-    pub fn plan(
-        &self,
-        mut change: Change,
-        mut request: Request,
-        secrets: &TokenSecrets,
-    ) -> CaChange {
+    pub fn plan(&self, mut change: Change, request: Request, secrets: &TokenSecrets) -> CaChange {
         let (cluster, running) = (self.cluster, self.cluster.rotation());
         let chain = with_current(cluster, |current| change.cert_pem(current));
-        // The old key is still compromised if the rotation switches to another CA.
+        // A leaked key stays compromised, whichever CA replaces it. Only after a canceled rotation
+        // can the operator replace an unusable CA first.
         let is_replaced = matches!(change, Change::Rotate(_)) || self.has_other_signer(&chain);
-        if let Some(running) = running.filter(|rotation| rotation.compromised && is_replaced) {
-            let options = &mut request.options;
-            options.compromised = true;
-            if options.deadline.is_none() && running.deadline.is_some() {
-                options.deadline = Some(timestamp(self.now + COMPROMISED_TIMEOUT));
-                options.laggards = running.laggards();
-            }
-        }
+        let is_inherited =
+            is_replaced && is_signer_leaked(cluster) && (running.is_some() || !self.is_unusable());
+        let compromised = request.compromised || is_inherited;
         // Certificates from an earlier attempt may depend on the root staying announced.
         let is_listed = |root: &[u8]| lists_root(&cluster.trusted_roots(), root);
         change = match change {
@@ -198,7 +209,7 @@ impl Context<'_> {
                 Method::Announced
             }
             Change::Continue { .. } | Change::RotateOnceSigned(_) => Method::CrossSigned,
-            Change::Rotate(new) => self.method(new, request),
+            Change::Rotate(new) => self.method(new, compromised),
         };
         let verdict = judge(&chain, &[], self.now);
         let must_rejoin = match &change {
@@ -206,10 +217,11 @@ impl Context<'_> {
             _ => Vec::new(),
         };
         let outcome = (self.check_level(&change, method))
-            .and_then(|()| self.check_keys(&chain, method, request.options.compromised))
+            .and_then(|()| self.check_keys(&chain, method, compromised))
             .and_then(|()| self.check_verifiers(&verdict))
             .and_then(|()| self.check_stranded(&must_rejoin, request))
-            .and_then(|()| self.apply(change, method, request.options, secrets));
+            .and_then(|()| self.apply(change, method, compromised, secrets))
+            .and_then(|new| self.set_options(new, request));
         CaChange {
             method,
             warnings: Vec::from_iter(
@@ -223,13 +235,71 @@ impl Context<'_> {
         }
     }
 
-    fn method(&self, new: &NewRoot, request: Request) -> Method {
+    /// Changes only the options of the change in progress.
+    ///
+    /// # Errors
+    /// Fails if there is no such change, or if an option can't take effect.
+    pub fn adjust(&self, request: Request) -> Result<Cluster, Refusal> {
+        let mut new = self.cluster.clone();
+        if change_policy::running(&new).is_none() {
+            return Err(Refusal::precondition("no root rotation is in progress")
+                .hint("see `waxseal ca status`"));
+        }
+        let root = new.root_ca.as_mut();
+        match root.and_then(|root| root.root_rotation.as_mut()) {
+            _ if !request.compromised => {}
+            Some(rotation) => {
+                check_leaked_keys(self.cluster, &SigningCa::of(self.cluster).chain_pem(), true)?;
+                rotation.compromised = true;
+            }
+            None if open_issuers(self.cluster).all(|past| past.target) => {
+                return Err(Refusal::precondition(
+                    "the last rotation was canceled, so no key is being replaced",
+                )
+                .hint("run the command again without --running"));
+            }
+            None => mark_issuers_compromised(&mut new),
+        }
+        self.set_options(new, request)
+    }
+
+    /// Gives a changed cluster object its options, and rejects those that would have no effect.
+    fn set_options(&self, mut new: Cluster, request: Request) -> Result<Cluster, Refusal> {
+        let old = self.cluster;
+        remember_leak(old, &mut new);
+        let known = Vec::from_iter(compromised_issuers(old));
+        let is_new_leak = old.rotation().is_none_or(|it| !it.compromised)
+            && compromised_issuers(&new).any(|key| !known.contains(&key));
+        let current = change_policy::running(old).map(|it| it.options);
+        let options = request.carry_over(current.unwrap_or_default(), is_new_leak, self.now);
+        change_policy::store(&mut new, options);
+        match change_policy::running(&new).map(|it| it.options) {
+            None if request.compromised && !is_new_leak && !is_signer_leaked(old) => {
+                Err(Refusal::precondition(
+                    "--compromised has no effect, because this CA's key already signs, and no \
+                     previous key is still accepted",
+                )
+                .hint("if that key has leaked, run the command again with a CA that has a new key"))
+            }
+            None if request.has_options() => Err(Refusal::precondition(
+                "--deadline, --laggards, and --pace have no effect, because this change doesn't \
+                 wait for any nodes",
+            )
+            .hint("run the command again without those flags")),
+            Some(stored) if request.has_options() && stored != options => self
+                .require_level(RELEASE_0_5_LEVEL, "using these options without a new root")
+                .map(|()| new),
+            _ => Ok(new),
+        }
+    }
+
+    fn method(&self, new: &NewRoot, compromised: bool) -> Method {
         // A root that a restore generated is only a placeholder for the operator's own CA.
         let restored_at = self.cluster.restoration.as_ref().map(|it| it.at);
         let replaces_stand_in = restored_at == Some(self.cluster.root_since)
             && self.cluster.rotation().is_none()
             && !new.issuer_chain_pem().is_empty()
-            && !request.options.compromised
+            && !compromised
             && self.must_rejoin(Method::Immediate).is_empty();
         if self.has_expired() || self.is_locked_out || replaces_stand_in || self.extends_root(new) {
             Method::Immediate
@@ -321,12 +391,7 @@ impl Context<'_> {
 
     /// Checks that the new chain has no leaked key, and that nodes can follow with `--compromised`.
     fn check_keys(&self, chain: &[u8], method: Method, compromised: bool) -> Result<(), Refusal> {
-        let has_expired = || {
-            node_cas(self.cluster)
-                .iter()
-                .any(|ca| ca.validity.has_expired(self.now))
-        };
-        if compromised && (has_expired() || self.is_locked_out) {
+        if compromised && self.is_unusable() {
             return Err(Refusal::precondition(match self.cluster.rotation() {
                 Some(running) if running.compromised => COMPROMISE_RUNNING,
                 _ => REPLACE_FIRST,
@@ -337,9 +402,14 @@ impl Context<'_> {
         check_leaked_keys(self.cluster, chain, compromised && is_replaced)
     }
 
+    /// Returns true if the nodes can't renew with their current certificates.
+    fn is_unusable(&self) -> bool {
+        let cas = node_cas(self.cluster);
+        self.is_locked_out || cas.iter().any(|ca| ca.validity.has_expired(self.now))
+    }
+
     fn has_other_signer(&self, chain: &[u8]) -> bool {
-        let key = PublicKeyDigest::of_certificate_pem;
-        key(chain) != key(SigningCa::current(self.cluster).certificate())
+        PublicKeyDigest::of_certificate_pem(chain) != signer_key(self.cluster)
     }
 
     fn check_verifiers(&self, verdict: &Verdict) -> Result<(), Refusal> {
@@ -379,25 +449,29 @@ impl Context<'_> {
         &self,
         change: Change,
         method: Method,
-        options: RotationOptions,
+        compromised: bool,
         secrets: &TokenSecrets,
     ) -> Result<Cluster, Refusal> {
         let (mut cluster, now) = (self.cluster.clone(), timestamp(self.now));
+        let options = RotationOptions {
+            compromised,
+            ..RotationOptions::default()
+        };
         match change {
-            Change::Nothing | Change::RotateOnceSigned(_) => {}
+            Change::Nothing => {}
+            // Only a preview lacks the signature.
+            Change::RotateOnceSigned(new) => {
+                start_rotation(&mut cluster, &new.signed(String::new()), options, now);
+            }
             Change::KeepRoot {
                 key_pem,
                 issuer_chain_pem,
-            } => change_issuer(&mut cluster, &key_pem, &issuer_chain_pem, options, now),
+            } => change_issuer(&mut cluster, &key_pem, &issuer_chain_pem, compromised, now),
             Change::Continue { key_pem } => {
                 let root = cluster.root_ca.as_mut();
                 if let Some(rotation) = root.and_then(|root| root.root_rotation.as_mut()) {
                     rotation.ca_key = key_pem.as_bytes().to_vec();
-                    rotation.compromised |= options.compromised;
-                    if options.deadline.is_some() {
-                        (rotation.deadline, rotation.laggards) =
-                            (options.deadline, options.laggards.into());
-                    }
+                    rotation.compromised |= compromised;
                 }
             }
             Change::Rotate(new) if method != Method::Immediate => {
@@ -410,10 +484,10 @@ impl Context<'_> {
                     "the managers have no valid certificates with which to call an external CA",
                 )
                 .hint(
-                    "first run `waxseal ca rotate --generate`, and then rotate to the external CA",
+                    "first run `waxseal ca rotate --generate`, and then run this command again",
                 ));
             }
-            Change::Rotate(new) => replace_root(&mut cluster, &new, secrets, options, now),
+            Change::Rotate(new) => replace_root(&mut cluster, &new, secrets, compromised, now),
         }
         if let (Method::Announced, Err(error)) = (
             method,

@@ -17,7 +17,7 @@ use waxseal_ca::{
 
 use super::*;
 use crate::{
-    FEATURE_LEVEL, Renewed, State, abort_rotation, close_issuers, finish_rotation, issuer_rules,
+    FEATURE_LEVEL, State, finish_rotation, issuer_rules,
     objects::{self, IssuanceState, Laggards, ManagerStatus, NodeStatus, NodeTlsInfo},
     plan::rotation_view,
     signing_certificate, signing_issuer,
@@ -375,14 +375,6 @@ impl World {
                 other => panic!("{other:?}"),
             }
         }
-        if plan
-            .progress
-            .iter()
-            .all(|progress| *progress == Progress::Done)
-            && let Some(closed) = close_issuers(&cluster, Renewed::All, Some(NOW))
-        {
-            self.set_cluster(closed);
-        }
     }
 
     fn take_some_steps(&mut self) {
@@ -416,12 +408,8 @@ impl World {
 }
 
 fn request(compromised: bool) -> Request {
-    let options = RotationOptions {
-        compromised,
-        ..RotationOptions::default()
-    };
     Request {
-        options,
+        compromised,
         ..Request::default()
     }
 }
@@ -551,8 +539,7 @@ fn an_offline_engine_needs_the_flag_and_is_awaited_only_if_it_left_after_the_sta
     let mut asked = request(false);
     let deadline = NOW + Duration::MINUTE;
     asked.leaves_behind = true;
-    (asked.options.deadline, asked.options.laggards) =
-        (Some(timestamp(deadline)), Laggards::Quarantine);
+    asked.deadline = Some(timestamp(deadline));
     let cluster = world
         .plan(Kind::Generated, &next, asked)
         .unwrap()
@@ -600,7 +587,7 @@ fn a_leaked_key_is_never_installed() {
     assert!(!is_rejected(&world, &below, false) && !is_rejected(&world, &extended, false));
     // A second target doesn't make the cluster forget the leak.
     let mut urgent = request(true);
-    urgent.options.deadline = Some(timestamp(NOW + Duration::MINUTE));
+    urgent.deadline = Some(timestamp(NOW + Duration::MINUTE));
     world.start(kind, Ca::new("second", None).authority(), urgent);
     world.start(kind, Ca::new("third", None).authority(), request(false));
     assert!(world.cluster().rotation().unwrap().deadline.is_some());
@@ -652,4 +639,145 @@ fn managers_below_level_17_never_get_an_announced_root_or_a_new_intermediate() {
                 .contains("requires feature level 17")
         );
     }
+}
+
+/// Applies a command to the cluster alone. The nodes of [`World`] don't follow.
+fn command(world: &mut World, ca: Option<(Kind, RootAuthority)>, request: Request) {
+    let cluster = world.cluster();
+    let outcome = match ca {
+        Some((kind, ca)) => {
+            let outcome = world.plan(kind, &ca, request).unwrap().outcome;
+            world.cas.push((kind, ca));
+            outcome
+        }
+        None => Context {
+            cluster: &cluster,
+            nodes: &[],
+            is_locked_out: false,
+            now: NOW,
+        }
+        .adjust(request),
+    };
+    world.state.set_cluster(outcome.unwrap());
+}
+
+/// Lets the managers renew, and returns what the leader does about the offline worker at `now`.
+fn ending(world: &mut World, now: OffsetDateTime) -> Vec<Action> {
+    for index in 0..2 {
+        world.renew(index);
+    }
+    let cluster = world.cluster();
+    let target = signing_issuer(&cluster, NOW).unwrap();
+    rotation::plan(&rotation_view(&world.state, &cluster, &target, 2, now)).actions
+}
+
+#[test]
+#[ignore = "slow; run tests/run"]
+fn any_two_commands_end_by_the_same_rule_for_every_kind_of_ca() {
+    const DAY: Duration = Duration::DAY;
+    let company = Ca::new("company", None);
+    for seed in 0..=255 {
+        let from = KINDS[usize::from(seed) % KINDS.len()];
+        let mut world = World::new(from, create(from, "first", &company), seed);
+        let first_key = signer_key(&world.cluster()).unwrap();
+        world.edit(2, |node| {
+            node.status.as_mut().unwrap().set_state(NodeState::Down);
+        });
+        // The model: an option keeps its last value, and only a new leak shortens the deadline.
+        let (mut deadline, mut evicts, mut pace) = (None, false, 0);
+        let mut is_first_key_leaked = false;
+        for name in ["second", "third"] {
+            let mut pick = |count: usize| world.rng.next_u32() as usize % count;
+            let request = Request {
+                deadline: [None, Some(timestamp(NOW + DAY))][pick(2)],
+                laggards: [None, None, Some(Laggards::Evict)][pick(3)],
+                pace: [None, Some(1 + pick(9) as u32)][pick(2)],
+                compromised: pick(2) == 1,
+                ..Request::default()
+            };
+            // Half of the CAs are of the same kind, so that intermediates often keep their root.
+            let kind = [from, KINDS[pick(KINDS.len())]][pick(2)];
+            let ca =
+                (name == "second" || pick(2) == 1).then(|| (kind, create(kind, name, &company)));
+            let is_other_key = ca.is_some() && signer_key(&world.cluster()) != Some(first_key);
+            let is_new_leak = request.compromised && (is_other_key || !is_first_key_leaked);
+            is_first_key_leaked |= request.compromised && !is_other_key;
+            let is_shortened = is_new_leak && deadline.is_none_or(|it| it == DAY);
+            (deadline, evicts) = match request.deadline {
+                Some(_) => (Some(DAY), evicts),
+                None if is_shortened => (Some(10 * Duration::MINUTE), false),
+                None => (deadline, evicts),
+            };
+            evicts |= request.laggards.is_some();
+            pace = request.pace.unwrap_or(pace);
+            // An offline engine needs this flag for an announced root, and it implies a deadline.
+            let request = Request {
+                leaves_behind: ca.is_some(),
+                ..request
+            };
+            deadline = deadline.or(Some(10 * Duration::MINUTE));
+            println!("seed {seed}: {from:?} to {kind:?}: {request:?}");
+            command(&mut world, ca, request);
+        }
+        let options = change_policy::running(&world.cluster()).unwrap().options;
+        let end = NOW + deadline.unwrap();
+        assert_eq!(
+            (options.deadline, options.pace),
+            (Some(timestamp(end)), pace)
+        );
+        assert_eq!(ending(&mut world, end - Duration::SECOND), []);
+        let late = vec!["w1".to_owned()];
+        let expected = [Action::Quarantine, Action::Evict][usize::from(evicts)](late);
+        assert_eq!(ending(&mut world, end), [expected]);
+        world.edit(2, |node| node.quarantined_at = Some(timestamp(end)));
+        assert_eq!(ending(&mut world, end), [Action::Finish]);
+        let finished = finish_rotation(&world.cluster(), &SECRETS, timestamp(end)).unwrap();
+        assert_eq!(change_policy::running(&finished), None);
+        let is_marked = compromised_in_the_past(&finished).any(|key| key == first_key);
+        assert!(is_marked || !is_first_key_leaked, "the leak was forgotten");
+    }
+}
+
+#[test]
+fn a_leak_is_remembered_after_its_rotation_is_canceled() {
+    let (root, kind) = (Ca::new("root", None), Kind::OwnRoot);
+    let mut world = World::new(kind, root.authority(), 1);
+    world.start(kind, Ca::new("second", None).authority(), request(true));
+    world.set_cluster(cancel(&world.cluster(), NOW));
+    let options = change_policy::running(&world.cluster()).unwrap().options;
+    assert_eq!(options, RotationOptions::default());
+    world.settle();
+    assert!(is_signer_leaked(&world.cluster()));
+    world.start(kind, Ca::new("third", None).authority(), request(false));
+    let options = change_policy::running(&world.cluster()).unwrap().options;
+    assert!(options.compromised && options.deadline.is_some());
+    world.settle();
+    assert!(!is_signer_leaked(&world.cluster()));
+}
+
+#[test]
+fn an_option_that_would_have_no_effect_is_rejected() {
+    let (company, kind) = (Ca::new("company", None), Kind::CompanyIntermediate);
+    let current = create(kind, "first", &company);
+    let pace = Request {
+        pace: Some(1),
+        ..Request::default()
+    };
+    let mut world = World::new(kind, current, 1);
+    let error = |world: &World, ca: &RootAuthority, request| {
+        let outcome = world.plan(kind, ca, request).unwrap().outcome;
+        outcome.unwrap_err().to_string()
+    };
+    for request in [pace, request(true)] {
+        assert!(error(&world, &world.cas[0].1, request).contains("no effect"));
+    }
+    let mut cluster = world.cluster();
+    cluster.feature_level = REVOCATION_LEVEL;
+    world.set_cluster(cluster);
+    let next = create(kind, "second", &company);
+    assert!(error(&world, &next, pace).contains("feature level 18"));
+    // Older managers also know the deadline.
+    world.start(kind, next, request(true));
+    let past = &world.cluster().past_issuers[0];
+    assert!(past.closes_at.is_some() && past.laggards() == Laggards::Wait);
 }

@@ -160,7 +160,7 @@ pub fn sign(
 
 /// Returns the keys of the CAs that are marked as compromised, including those that a rotation is
 /// still replacing.
-fn compromised_issuers(cluster: &Cluster) -> impl Iterator<Item = PublicKeyDigest> {
+pub(super) fn compromised_issuers(cluster: &Cluster) -> impl Iterator<Item = PublicKeyDigest> {
     let current = cluster.rotation().filter(|rotation| rotation.compromised);
     let current = current.map(|_| SigningCa::current(cluster).certificate());
     compromised_in_the_past(cluster).chain(current.and_then(PublicKeyDigest::of_certificate_pem))

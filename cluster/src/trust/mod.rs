@@ -2,6 +2,7 @@
 
 pub mod admission;
 pub mod ca_change;
+pub mod change_policy;
 pub mod expiry;
 pub(crate) mod external_ca;
 pub mod floor;

@@ -7,13 +7,13 @@ use waxseal_ca::{
     JoinTokens, PublicKeyDigest, Role, TOKEN_SECRET_BYTES, rotation::NewRoot,
 };
 
-use super::signing_ca::{SigningCa, signing_certificate};
+use super::{
+    change_policy::RotationOptions,
+    signing_ca::{SigningCa, signing_certificate},
+};
 use crate::{
     REVOCATION_LEVEL, TRUST_LEVEL,
-    objects::{
-        Cluster, JoinTokens as TokenTexts, Laggards, PastIssuer, PastRoot, RootCa, RootRotation,
-        timestamps::date_time,
-    },
+    objects::{Cluster, JoinTokens as TokenTexts, PastIssuer, PastRoot, RootCa, RootRotation},
     timestamp,
 };
 
@@ -27,22 +27,6 @@ const MAX_PAST_ISSUERS: usize = 16;
 /// evicted root would be accepted again. The limit is therefore higher than the number of rotations
 /// that an operator would ever abort.
 const MAX_PAST_TARGETS: usize = 64;
-/// Default time after which certificates from a compromised issuer are rejected, even if some nodes
-/// haven't renewed. The operator can set a deadline instead. Rotations use the same default.
-pub const COMPROMISED_TIMEOUT: time::Duration = time::Duration::minutes(10);
-
-/// Options for a root rotation.
-#[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub struct RotationOptions {
-    /// What to do with nodes that haven't renewed by the deadline.
-    pub laggards: Laggards,
-    /// The deadline for nodes to renew, if any.
-    pub deadline: Option<Timestamp>,
-    /// Maximum number of nodes that renew concurrently, or 0 to let the leader decide.
-    pub pace: u32,
-    /// True if the key of the root being replaced is compromised.
-    pub compromised: bool,
-}
 
 /// The secrets for a new root's worker and manager join tokens, in that order.
 pub type TokenSecrets = [[u8; TOKEN_SECRET_BYTES]; 2];
@@ -51,17 +35,16 @@ pub type TokenSecrets = [[u8; TOKEN_SECRET_BYTES]; 2];
 /// progress. `chain_pem` leads from the new issuer to the root, and is empty if the root itself
 /// signs. `key_pem` is the issuer's key, and is empty for an external CA.
 ///
-/// If the keys of previous issuers are `compromised`, their certificates stay valid only until all
-/// online nodes have renewed or the deadline passes, whichever comes first.
+/// The previous issuer's certificates stay valid until [`finish_rotation`].
 pub fn change_issuer(
     cluster: &mut Cluster,
     key_pem: &str,
     chain_pem: &str,
-    options: RotationOptions,
+    compromised: bool,
     now: Timestamp,
 ) {
     let old = past_issuer(trusted_issuer(cluster), now);
-    replace_issuer(cluster, old, key_pem, chain_pem, options, now);
+    replace_issuer(cluster, old, key_pem, chain_pem, compromised, now);
 }
 
 /// Returns PEM that starts with the CA that signs unless a rotation is in progress.
@@ -74,7 +57,7 @@ fn replace_issuer(
     old: PastIssuer,
     key_pem: &str,
     chain_pem: &str,
-    options: RotationOptions,
+    compromised: bool,
     now: Timestamp,
 ) {
     // 1. Abort any rotation, which records that rotation's new root, and install the new issuer.
@@ -90,25 +73,17 @@ fn replace_issuer(
         record_issuer(cluster, old);
     }
     forget_issuer(cluster, after);
-    // 3. A compromise can be reported after the fact. It applies to all previous issuers, because
-    //    there is no way to know which keys leaked.
-    if options.compromised {
-        let end = options.deadline.or_else(|| Some(default_closing_time(now)));
-        for past in cluster.past_issuers.iter_mut().filter(|past| !past.closed) {
-            past.compromised = true;
-            let earlier = past
-                .closes_at
-                .filter(|at| end.is_none_or(|end| at.seconds < end.seconds));
-            past.closes_at = earlier.or(end);
-        }
+    if compromised {
+        mark_issuers_compromised(cluster);
     }
 }
 
-fn default_closing_time(now: Timestamp) -> Timestamp {
-    let seconds = now
-        .seconds
-        .saturating_add(COMPROMISED_TIMEOUT.whole_seconds());
-    Timestamp { seconds, ..now }
+/// Marks every previous issuer that is still accepted, because there is no way to know which of
+/// their keys leaked.
+pub(super) fn mark_issuers_compromised(cluster: &mut Cluster) {
+    for past in cluster.past_issuers.iter_mut().filter(|past| !past.closed) {
+        past.compromised = true;
+    }
 }
 
 /// Aborts a rotation in progress and keeps the current root. Certificates from the canceled root
@@ -129,11 +104,9 @@ pub fn abort_rotation(cluster: &mut Cluster, now: Timestamp) {
         target.root.clone_from(root);
     }
     if rotation.is_announced() {
-        // Nodes reject a bundle that has an expired root.
-        let end = CaValidity::all_from_pem(CaKind::Root, root).pop();
-        target.closes_at = end.map(|ca| timestamp(ca.not_after - time::Duration::DAY));
-        target.closed = target.closes_at.is_some_and(|at| at.seconds <= now.seconds);
         target.is_announced = true;
+        target.closes_at = announcement_end(&target);
+        target.closed = target.closes_at.is_some_and(|at| at.seconds <= now.seconds);
     }
     record_issuer(cluster, target);
     pin_join_tokens(cluster);
@@ -203,49 +176,29 @@ fn key_of(past: &PastIssuer) -> Option<PublicKeyDigest> {
     }
 }
 
-/// How many nodes have renewed their certificates with the current issuer.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Renewed {
-    /// Some online nodes have not renewed.
-    Some,
-    /// All online nodes have renewed.
-    Present,
-    /// All nodes have renewed.
-    All,
+/// Returns when the announced root of an aborted rotation must be withdrawn, because nodes reject a
+/// bundle that has an expired root.
+pub(super) fn announcement_end(past: &PastIssuer) -> Option<Timestamp> {
+    let root = past.is_announced.then_some(&past.root)?;
+    let root = CaValidity::all_from_pem(CaKind::Root, root).pop()?;
+    Some(timestamp(root.not_after - time::Duration::DAY))
 }
 
-/// Stops accepting previous issuers whose certificates are no longer needed and, if `now` is given,
-/// issuers whose deadline has passed. Returns `None` if nothing changes.
-pub fn close_issuers(
-    cluster: &Cluster,
-    renewed: Renewed,
-    now: Option<OffsetDateTime>,
-) -> Option<Cluster> {
-    let is_over = |past: &PastIssuer| {
-        let needed = match renewed {
-            Renewed::Some => true,
-            Renewed::Present => !past.compromised,
-            Renewed::All => false,
-        };
-        let ended = closing_time(past).is_some_and(|at| now.is_some_and(|now| now >= at));
-        !past.closed && (!needed || ended)
-    };
-    if !cluster.past_issuers.iter().any(is_over) {
-        return None;
-    }
-    let mut new = cluster.clone();
-    for past in new.past_issuers.iter_mut().filter(|past| is_over(past)) {
-        past.closed = true;
+/// Withdraws the announced roots that are about to expire. Returns `None` if there are none.
+pub fn withdraw_expiring_roots(cluster: &Cluster, now: OffsetDateTime) -> Option<Cluster> {
+    close(cluster, |past| {
+        announcement_end(past).is_some_and(|end| end.seconds <= now.unix_timestamp())
+    })
+}
+
+fn close(cluster: &Cluster, is_over: impl Fn(&PastIssuer) -> bool) -> Option<Cluster> {
+    let is_due = |past: &PastIssuer| !past.closed && is_over(past);
+    let mut new = (cluster.past_issuers.iter().any(is_due)).then(|| cluster.clone())?;
+    for past in &mut new.past_issuers {
+        past.closed |= is_due(past);
     }
     pin_join_tokens(&mut new);
     Some(new)
-}
-
-/// Returns when a previous issuer stops being accepted even if nodes haven't renewed, if ever.
-pub fn closing_time(past: &PastIssuer) -> Option<OffsetDateTime> {
-    let time = |at: &Option<_>| at.as_ref().and_then(date_time);
-    let retired = time(&past.retired_at).filter(|_| past.compromised);
-    time(&past.closes_at).or_else(|| retired.map(|at| at + COMPROMISED_TIMEOUT))
 }
 
 /// Returns this cluster's rules for accepting issuers.
@@ -361,7 +314,7 @@ pub(crate) fn replace_root(
     cluster: &mut Cluster,
     new: &NewRoot,
     secrets: &TokenSecrets,
-    options: RotationOptions,
+    compromised: bool,
     now: Timestamp,
 ) {
     let keeps_key = extends_root(cluster, new);
@@ -372,11 +325,11 @@ pub(crate) fn replace_root(
         old_issuer,
         &new.key_pem,
         new.issuer_chain_pem(),
-        options,
+        compromised,
         now,
     );
     if !keeps_key {
-        retire_root(cluster, old_cert, Vec::new(), options.compromised, now);
+        retire_root(cluster, old_cert, Vec::new(), compromised, now);
     }
     let settings = cluster.spec.as_mut().and_then(|it| it.ca_config.as_mut());
     if let Some(settings) = settings.filter(|_| !new.key_pem.is_empty()) {
@@ -404,13 +357,16 @@ pub(crate) fn extends_root(cluster: &Cluster, new: &NewRoot) -> bool {
     new.iter().any(|issuer| old.contains(issuer))
 }
 
-/// Finishes a rotation by switching the trusted root and the join tokens. Returns `None` if no
-/// rotation is in progress.
+/// Finishes any change of the CA, so that only the new issuer is accepted. A root rotation also
+/// switches the trusted root and the join tokens. Returns `None` if no change is in progress.
 pub fn finish_rotation(
     cluster: &Cluster,
     secrets: &TokenSecrets,
     now: Timestamp,
 ) -> Option<Cluster> {
+    if cluster.rotation().is_none() {
+        return close(cluster, |_| true);
+    }
     let mut new = cluster.clone();
     let root = new.root_ca.as_mut()?;
     let rotation = root.root_rotation.take()?;

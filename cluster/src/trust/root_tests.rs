@@ -4,17 +4,6 @@ use super::*;
 use crate::objects::SignerTrouble;
 use crate::testing::{at, bootstrapped};
 
-const INTACT: RotationOptions = RotationOptions {
-    laggards: Laggards::Wait,
-    deadline: None,
-    pace: 0,
-    compromised: false,
-};
-const COMPROMISED: RotationOptions = RotationOptions {
-    compromised: true,
-    ..INTACT
-};
-
 fn rotating(compromised: bool) -> Cluster {
     let mut cluster = Cluster::clone(bootstrapped().cluster().unwrap());
     let root = cluster.root_ca.as_mut().unwrap();
@@ -97,61 +86,31 @@ fn former_issuers_below_the_same_root_stay_accepted() {
     let issuer = |cluster: &Cluster| crate::signing_issuer(cluster, now);
     assert_eq!(pinned_issuers(&cluster), None);
     // Setting the root's own key again doesn't add an issuer.
-    change_issuer(&mut cluster, "again", "", COMPROMISED, at(1));
+    change_issuer(&mut cluster, "again", "", true, at(1));
     assert_eq!(pinned_issuers(&cluster), None);
 
-    change_issuer(&mut cluster, "one", first.cert_pem(), INTACT, at(2));
+    change_issuer(&mut cluster, "one", first.cert_pem(), false, at(2));
     assert_eq!(issuer(&cluster).as_ref(), Some(first.issuer_info()));
     assert_eq!(
         pinned_issuers(&cluster),
         Some(vec![key(&first), key(&trusted)])
     );
-    change_issuer(&mut cluster, "two", second.cert_pem(), INTACT, at(3));
+    change_issuer(&mut cluster, "two", second.cert_pem(), false, at(3));
     let all = vec![key(&second), key(&trusted), key(&first)];
     assert_eq!(pinned_issuers(&cluster), Some(all));
     assert_eq!(cluster.root_ca.as_ref().unwrap().ca_key, b"two");
     // After switching back to the root itself, other CAs under it still can't admit members.
-    change_issuer(&mut cluster, "root", "", INTACT, at(4));
+    change_issuer(&mut cluster, "root", "", false, at(4));
     assert_eq!(issuer(&cluster).as_ref(), Some(trusted.issuer_info()));
     assert!(pinned_issuers(&cluster).unwrap().contains(&key(&second)));
     // An issuer that is used again is listed only once.
-    change_issuer(&mut cluster, "two", second.cert_pem(), INTACT, at(5));
-    change_issuer(&mut cluster, "root", "", INTACT, at(6));
+    change_issuer(&mut cluster, "two", second.cert_pem(), false, at(5));
+    change_issuer(&mut cluster, "root", "", false, at(6));
     assert_eq!(cluster.past_issuers.len(), 2);
     for _ in 0..MAX_PAST_ISSUERS {
-        change_issuer(&mut cluster, "next", root().cert_pem(), INTACT, at(7));
+        change_issuer(&mut cluster, "next", root().cert_pem(), false, at(7));
     }
     assert_eq!(cluster.past_issuers.len(), MAX_PAST_ISSUERS);
-}
-
-#[test]
-fn former_issuers_close_once_nodes_have_renewed() {
-    let now = OffsetDateTime::UNIX_EPOCH + time::Duration::days(20_000);
-    let root = || RootAuthority::generate(now).unwrap();
-    let (trusted, below) = (root(), root());
-    let mut cluster = Cluster::clone(bootstrapped().cluster().unwrap());
-    cluster.root_ca = Some(RootCa {
-        ca_cert: trusted.cert_pem().into(),
-        ..RootCa::default()
-    });
-    let close_issuers = |cluster: &Cluster, renewed| {
-        super::close_issuers(cluster, renewed, Some(OffsetDateTime::UNIX_EPOCH))
-    };
-    assert_eq!(close_issuers(&cluster, Renewed::All), None);
-    change_issuer(&mut cluster, "one", below.cert_pem(), INTACT, at(2));
-    for renewed in [Renewed::Some, Renewed::Present] {
-        assert_eq!(close_issuers(&cluster, renewed), None);
-    }
-    let after = close_issuers(&cluster, Renewed::All).unwrap();
-    assert_eq!(pinned_issuers(&after), Some(vec![key(&below)]));
-    assert_eq!(close_issuers(&after, Renewed::All), None);
-    // Closing an issuer with a leaked key doesn't wait for offline nodes, even if the leak is
-    // reported later.
-    change_issuer(&mut cluster, "one", below.cert_pem(), COMPROMISED, at(3));
-    assert_eq!(close_issuers(&cluster, Renewed::Some), None);
-    let after = close_issuers(&cluster, Renewed::Present).unwrap();
-    assert_eq!(pinned_issuers(&after), Some(vec![key(&below)]));
-    assert!(after.past_issuers[0].compromised);
 }
 
 /// A cluster with a real root certificate, and helpers to rotate it.
@@ -183,12 +142,16 @@ impl Rooted {
             key_pem: "key".to_owned().into(),
             cross_signed_pem: "cross".into(),
         };
-        start_rotation(&mut self.cluster, &new, INTACT, at(seconds));
+        start_rotation(
+            &mut self.cluster,
+            &new,
+            RotationOptions::default(),
+            at(seconds),
+        );
     }
 
     fn close(&mut self) {
-        let closed = close_issuers(&self.cluster, Renewed::All, Some(self.now));
-        self.cluster = closed.unwrap_or_else(|| self.cluster.clone());
+        self.cluster = close(&self.cluster, |_| true).unwrap_or_else(|| self.cluster.clone());
     }
 
     fn finish(&mut self) {
@@ -222,9 +185,6 @@ fn an_aborted_root_is_accepted_until_its_nodes_have_renewed() {
     assert_eq!(rooted.refused(), []);
     assert!(requires_certificate_record(cluster, &key(&aborted)));
     assert!(!is_closed_issuer(cluster, &key(&aborted)));
-    for renewed in [Renewed::Some, Renewed::Present] {
-        assert_eq!(close_issuers(cluster, renewed, Some(rooted.now)), None);
-    }
     rooted.close();
     assert_eq!(rooted.refused(), [key(&aborted)]);
     assert!(is_closed_issuer(&rooted.cluster, &key(&aborted)));
@@ -258,7 +218,7 @@ fn an_aborted_root_with_text_around_its_pem_is_refused() {
         key_pem: String::new().into(),
         cross_signed_pem: "cross".into(),
     };
-    start_rotation(&mut rooted.cluster, &new, INTACT, at(2));
+    start_rotation(&mut rooted.cluster, &new, RotationOptions::default(), at(2));
     abort_rotation(&mut rooted.cluster, at(3));
     rooted.close();
     assert_eq!(rooted.refused(), [key(&target)]);
@@ -290,13 +250,7 @@ fn an_intermediate_that_replaces_a_rotation_leaves_both_roots_accepted() {
     let (mut rooted, root) = Rooted::new();
     let (aborted, below) = (rooted.root(), rooted.root());
     rooted.rotate(&aborted, 2);
-    change_issuer(
-        &mut rooted.cluster,
-        "below",
-        below.cert_pem(),
-        INTACT,
-        at(3),
-    );
+    change_issuer(&mut rooted.cluster, "below", below.cert_pem(), false, at(3));
     let all = vec![key(&below), key(&aborted), key(&root)];
     assert_eq!(issuer_rules(&rooted.cluster).only, Some(all));
     rooted.close();
@@ -320,62 +274,6 @@ fn the_record_of_aborted_roots_is_bounded() {
 }
 
 #[test]
-fn a_compromised_issuer_closes_at_its_deadline() {
-    let (mut rooted, root) = Rooted::new();
-    let below = rooted.root();
-    change_issuer(
-        &mut rooted.cluster,
-        "below",
-        below.cert_pem(),
-        COMPROMISED,
-        at(1_000),
-    );
-    let after = |seconds: i64| OffsetDateTime::UNIX_EPOCH + time::Duration::seconds(seconds);
-    let end = COMPROMISED_TIMEOUT.whole_seconds();
-    let close = |cluster: &Cluster, seconds: i64| {
-        close_issuers(cluster, Renewed::Some, Some(after(seconds)))
-    };
-    assert_eq!(close(&rooted.cluster, 1_000 + end - 1), None);
-    // The issuer stays open while the managers themselves still depend on its certificates.
-    assert_eq!(close_issuers(&rooted.cluster, Renewed::Some, None), None);
-    let closed = close(&rooted.cluster, 1_000 + end).unwrap();
-    assert_eq!(issuer_rules(&closed).only, Some(vec![key(&below)]));
-    assert!(is_closed_issuer(&closed, &key(&root)));
-    // The operator's deadline applies, and a later report doesn't postpone it.
-    let mut sooner = rooted.cluster.clone();
-    let options = |seconds| RotationOptions {
-        deadline: Some(at(seconds)),
-        ..COMPROMISED
-    };
-    let again = |cluster: &mut Cluster, seconds| {
-        change_issuer(
-            cluster,
-            "below",
-            below.cert_pem(),
-            options(seconds),
-            at(1_002),
-        );
-    };
-    again(&mut sooner, 1_005);
-    again(&mut sooner, 9_999);
-    assert_eq!(closing_time(&sooner.past_issuers[0]), Some(after(1_005)));
-    // Without a recorded closing time, the deadline is measured from the issuer's retirement.
-    sooner.past_issuers[0].closes_at = None;
-    assert_eq!(close(&sooner, 1_000 + end - 1), None);
-    assert!(close(&sooner, 1_000 + end).is_some());
-    // Issuers that are not compromised have no closing time.
-    let (mut rooted, _) = Rooted::new();
-    change_issuer(
-        &mut rooted.cluster,
-        "below",
-        below.cert_pem(),
-        INTACT,
-        at(1_000),
-    );
-    assert_eq!(close(&rooted.cluster, 1_000_000_000), None);
-}
-
-#[test]
 fn a_change_of_issuer_clears_the_error_of_the_external_ca() {
     let troubled = |mut cluster: Cluster| {
         cluster.signer_trouble = Some(SignerTrouble::default());
@@ -384,7 +282,7 @@ fn a_change_of_issuer_clears_the_error_of_the_external_ca() {
     let cluster = troubled(rotating(false));
     assert_eq!(finished(&cluster).signer_trouble, None);
     let mut cluster = troubled(cluster);
-    change_issuer(&mut cluster, "key", "", INTACT, at(7));
+    change_issuer(&mut cluster, "key", "", false, at(7));
     assert_eq!(cluster.signer_trouble, None);
 }
 
@@ -443,4 +341,32 @@ fn any_configured_lifetime_becomes_an_allowed_one() {
     for unset in [None, Some(0), Some(-1)] {
         assert_eq!(hours(unset), 90 * 24);
     }
+}
+
+#[test]
+fn finishing_a_change_under_the_same_root_closes_the_previous_issuer() {
+    let (mut rooted, root) = Rooted::new();
+    let below = rooted.root();
+    change_issuer(&mut rooted.cluster, "one", below.cert_pem(), false, at(2));
+    assert!(!is_closed_issuer(&rooted.cluster, &key(&root)));
+    let tokens = rooted.cluster.root_ca().join_tokens.clone();
+    rooted.finish();
+    assert_eq!(pinned_issuers(&rooted.cluster), Some(vec![key(&below)]));
+    assert!(is_closed_issuer(&rooted.cluster, &key(&root)));
+    assert_eq!(rooted.cluster.root_ca().join_tokens, tokens);
+}
+
+#[test]
+fn an_announced_root_is_withdrawn_before_it_expires() {
+    let (mut rooted, _) = Rooted::new();
+    let new = NewRoot::from(&rooted.root());
+    start_rotation(&mut rooted.cluster, &new, RotationOptions::default(), at(2));
+    abort_rotation(&mut rooted.cluster, at(3));
+    let end = rooted.cluster.past_issuers[0].closes_at.unwrap().seconds;
+    let withdraw = |seconds| {
+        let now = OffsetDateTime::from_unix_timestamp(seconds).unwrap();
+        withdraw_expiring_roots(&rooted.cluster, now)
+    };
+    assert_eq!(withdraw(end - 1), None);
+    assert!(withdraw(end).unwrap().past_issuers[0].closed);
 }

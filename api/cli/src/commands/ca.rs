@@ -7,7 +7,10 @@ use std::{path::PathBuf, time::Duration};
 use clap::{ArgGroup, Subcommand, ValueEnum};
 use waxseal_api_types::{
     Concealed,
-    ca::{NodeContact, NodeProgress, OpenIssuer, RootStatus, RotateRequest, RotationState},
+    ca::{
+        ChangeOptions, NodeContact, NodeProgress, OpenIssuer, RootStatus, RotateRequest,
+        RotationState,
+    },
 };
 use waxseal_ca::import;
 use waxseal_client::Client;
@@ -57,7 +60,7 @@ Examples:
 #[command(group = ArgGroup::new("signer").multiple(true).args(["key", "external_ca_url", "plan"]))]
 pub(crate) struct RotateArgs {
     /// Show whether the new CA works and how each node would follow, without changing anything
-    #[arg(long, conflicts_with_all = ["abort", "running"])]
+    #[arg(long, conflicts_with = "abort")]
     plan: bool,
     /// Finish after this time, such as 90s, 10m, or 2h, even if some nodes have not renewed
     /// [default: 10m with --compromised, --leave-behind, or --laggards, else none]
@@ -74,8 +77,8 @@ pub(crate) struct RotateArgs {
     /// nodes that miss the deadline can't rejoin automatically
     #[arg(long)]
     compromised: bool,
-    /// Change --deadline, --laggards, or --pace for the rotation in progress; settings that you omit
-    /// stay the same
+    /// Change only the settings of the CA change in progress. With or without this flag, settings
+    /// that you omit stay the same
     #[arg(long, conflicts_with_all = ["abort", "cert"])]
     running: bool,
     /// Cancel the rotation in progress and keep the current root
@@ -221,6 +224,10 @@ async fn change(client: &Client, args: &RotateArgs, body: &RotateRequest) -> Res
     if args.cert.is_some() {
         warn_about_ca(client).await;
     }
+    let status = client.root_status().await.unwrap_or_default();
+    if status.deadline.is_some() || status.compromised {
+        print_options(&options_of(&status))?;
+    }
     if args.wait.detach {
         return output::line(
             "the rotation has started; run `waxseal ca status --watch` to follow its progress, and \
@@ -296,7 +303,7 @@ pub(crate) async fn replace_root(
     if is_due || (compromised && status.rotating && !status.compromised) {
         let body = RotateRequest {
             running: !is_due,
-            compromised: compromised || status.compromised,
+            compromised,
             ..RotateRequest::default()
         };
         client
@@ -353,26 +360,17 @@ fn show(status: &RootStatus) -> Result<(), Failure> {
     for issuer in &status.open_issuers {
         output::line(issuer_line(issuer))?;
     }
-    if !status.rotating {
+    if let Some(target) = &status.target_digest {
+        output::line(format!("New root: {}", shown(target)))?;
+    } else if status.open_issuers.is_empty() {
         output::line("No rotation is in progress")?;
         if status.nodes_done == status.nodes_total {
             return Ok(());
         }
-        // Reached after an abort, or while switching to another issuer under the same root.
-        output::line(format!("Renewed: {}", bar(status)))?;
-        return print_pending_nodes(status);
     }
-    let target = status.target_digest.as_deref().unwrap_or_default();
-    output::line(format!("New root: {}", shown(target)))?;
     output::line(format!("Renewed: {}", bar(status)))?;
-    let deadline = status.deadline.as_deref().unwrap_or("none");
-    let late = shown(&status.laggards);
-    output::line(format!(
-        "Deadline: {} (late nodes: {late})",
-        shown(deadline)
-    ))?;
-    if status.compromised {
-        output::line("The current root is treated as compromised")?;
+    if status.started_at.is_some() {
+        print_options(&options_of(status))?;
     }
     if let Some(end) = &status.estimated_end {
         output::line(format!("Estimated end: {}", shown(end)))?;
@@ -381,6 +379,28 @@ fn show(status: &RootStatus) -> Result<(), Failure> {
         output::line(format!("Waiting for: {}", shown(wait)))?;
     }
     print_pending_nodes(status)
+}
+
+fn options_of(status: &RootStatus) -> ChangeOptions {
+    ChangeOptions {
+        deadline: status.deadline.clone(),
+        laggards: status.laggards.clone(),
+        pace: status.pace,
+        compromised: status.compromised,
+    }
+}
+
+fn print_options(options: &ChangeOptions) -> Result<(), Failure> {
+    let deadline = shown(options.deadline.as_deref().unwrap_or("none"));
+    let late = shown(&options.laggards);
+    output::line(format!("Deadline: {deadline} (late nodes: {late})"))?;
+    if let Some(pace) = options.pace {
+        output::line(format!("Pace: {pace} at a time"))?;
+    }
+    if options.compromised {
+        output::line("The key that is being replaced is treated as compromised")?;
+    }
+    Ok(())
 }
 
 /// Lists the nodes that don't have a certificate from the current issuer yet, with the reason.
@@ -400,7 +420,8 @@ fn print_pending_nodes(status: &RootStatus) -> Result<(), Failure> {
     table.print()
 }
 
-/// Prints progress until the rotation finishes.
+/// Prints progress until the change finishes. A routine change under the same root isn't awaited
+/// unless it has a deadline, because offline nodes can follow it at any time.
 /// Returns the digest of the trusted root.
 pub(crate) async fn watch(client: &Client, timeout: Option<Duration>) -> Result<String, Failure> {
     let wait = Wait::new("the rotation", timeout).hint(FOLLOW);
@@ -410,14 +431,17 @@ pub(crate) async fn watch(client: &Client, timeout: Option<Duration>) -> Result<
         if status.rotating {
             old_root = Some(status.root_digest.clone())
                 .filter(|digest| status.target_digest.iter().any(|target| target != digest));
-            wait.line(progress_line(&status))?;
         } else if old_root.as_ref() == Some(&status.root_digest) {
             return Err(
                 Failure::refused("the rotation was aborted, so the root is unchanged")
-                    .hint("run `waxseal ca rotate` to start another rotation"),
+                    .hint("to start again, repeat the `waxseal ca rotate` command with its flags"),
             );
         }
-        Ok((!status.rotating).then_some(status.root_digest))
+        let is_running = status.rotating || status.deadline.is_some() || status.compromised;
+        if is_running {
+            wait.line(progress_line(&status))?;
+        }
+        Ok((!is_running).then_some(status.root_digest))
     });
     let root = root.await?;
     output::line(format!("trusted root: {}", shown(&root))).map(|()| root)

@@ -4,7 +4,10 @@ use waxseal_ca::rotation::{Change, RequestedCa};
 use waxseal_cluster::{
     SigningCa, TokenSecrets,
     objects::Cluster as ClusterObject,
-    trust::ca_change::{self, CaChange, Context, Request},
+    trust::{
+        ca_change::{self, CaChange, Context},
+        change_policy::Request,
+    },
 };
 
 use super::signer::{CrossSignature, Signers};
@@ -121,7 +124,8 @@ pub(crate) async fn plan_change(
                     Code::Internal,
                     format_args!(
                         "unable to generate a cross-signed certificate for root rotation: \
-                         {problem}; to rotate without one, run `waxseal ca rotate --generate`"
+                         {problem}; to rotate without one, add --generate to `waxseal ca rotate`, \
+                         and keep its other flags"
                     ),
                 ));
             }

@@ -7,7 +7,7 @@ use waxseal_ca::{BundleDigest, JoinToken, rotation::RequestedCa, token::TOKEN_SE
 use waxseal_cluster::{
     Refusal,
     objects::{Cluster as ClusterObject, ClusterSpec, ExternalCa, JoinTokens, UnlockKeyRecord},
-    trust::ca_change::Request,
+    trust::change_policy::Request,
     validate_cluster_spec, version_of,
 };
 use zeroize::Zeroizing;

@@ -6,13 +6,17 @@ use time::{Duration, OffsetDateTime};
 use waxseal_api_types::ca::{CaVerdict, RotateRequest, RotationMethod, RotationPlan};
 use waxseal_ca::{RootAuthority, Verdict, Verifier, import, judge, rotation::RequestedCa};
 use waxseal_cluster::{
-    Refusal, RotationOptions, SigningCa, abort_rotation,
+    Refusal, SigningCa,
     objects::{Actor, Cluster as ClusterObject, Laggards, RootRotation},
     timestamp,
-    trust::ca_change::{Method, Request, check_leaked_keys},
+    trust::{
+        ca_change::{self, Context, Method},
+        change_policy::{self, Request},
+    },
     version_of,
 };
 
+use super::describe;
 use crate::{
     docker::swarm::{
         ca::{Mode, change_root, parse_requested_ca, plan_change},
@@ -27,78 +31,39 @@ use crate::{
     json::swarm::Concealed,
 };
 
-/// Default rotation deadline, after which the rotation finishes without the remaining nodes.
-const DEFAULT_DEADLINE_SECS: u64 = 10 * 60;
 /// Maximum deadline (one year).
 const MAX_DEADLINE_SECS: u64 = 365 * 24 * 60 * 60;
 /// Maximum attempts, since concurrent changes to the cluster object can cause conflicts.
 const MAX_ATTEMPTS: usize = 4;
 
-fn options(body: &RotateRequest, now: OffsetDateTime) -> Result<RotationOptions, ApiError> {
+fn request(body: &RotateRequest, now: OffsetDateTime) -> Result<Request, ApiError> {
     let bad = |text: &str| ApiError::invalid_argument(text);
-    let laggards = match (body.laggards.as_deref(), body.deadline_secs) {
-        (Some("wait"), Some(_)) => {
+    let laggards = match body.laggards.as_deref() {
+        None => None,
+        Some("wait") if body.deadline_secs.is_some() => {
             return Err(bad("a deadline has no effect with --laggards wait")
                 .hint("use --laggards quarantine or evict"));
         }
-        // In these cases, don't wait indefinitely for nodes by default.
-        (None, None) if body.compromised || body.leave_behind => Laggards::Quarantine,
-        (Some("wait") | None, None) => Laggards::Wait,
-        (Some("quarantine"), _) | (None, Some(_)) => Laggards::Quarantine,
-        (Some("evict"), _) => Laggards::Evict,
-        (Some(_), _) => {
-            return Err(bad("laggards must be wait, quarantine, or evict"));
-        }
+        Some("wait") => Some(Laggards::Wait),
+        Some("quarantine") => Some(Laggards::Quarantine),
+        Some("evict") => Some(Laggards::Evict),
+        Some(_) => return Err(bad("laggards must be wait, quarantine, or evict")),
     };
-    let deadline = match laggards {
-        Laggards::Wait => None,
-        _ => Some(body.deadline_secs.unwrap_or(DEFAULT_DEADLINE_SECS)),
-    };
-    if deadline.is_some_and(|secs| secs > MAX_DEADLINE_SECS) {
+    if body.deadline_secs > Some(MAX_DEADLINE_SECS) {
         return Err(bad("the deadline must be at most one year from now"));
     }
-    let deadline = deadline
-        .and_then(|secs| i64::try_from(secs).ok())
-        .map(|secs| timestamp(now + Duration::seconds(secs)));
-    Ok(RotationOptions {
-        laggards,
-        deadline,
-        pace: body.pace.unwrap_or(0),
-        compromised: body.compromised,
-    })
-}
-
-/// Returns the new options for the rotation in progress. Options that `body` omits stay the same.
-fn changed_options(
-    current: &RootRotation,
-    body: &RotateRequest,
-    now: OffsetDateTime,
-) -> Result<RotationOptions, ApiError> {
-    let mut changed = options(body, now)?;
-    changed.pace = body.pace.unwrap_or(current.pace);
-    if current.laggards() == Laggards::Wait || body.laggards.as_deref() == Some("wait") {
-        return Ok(changed);
+    let has_ca = !body.cert.is_empty() || !body.key.is_empty() || !body.external_ca_urls.is_empty();
+    if body.running && (has_ca || body.generate || body.leave_behind) {
+        return Err(bad(
+            "--running changes only the options of the change in progress",
+        ));
     }
-    if body.deadline_secs.is_none() {
-        // A new leak can't wait longer than the default deadline. Late nodes then get the default
-        // treatment too, because the operator never chose to evict them so soon.
-        let deadlines = changed.deadline.zip(current.deadline);
-        let is_sooner = deadlines.is_none_or(|(default, old)| default.seconds < old.seconds);
-        if body.compromised && !current.compromised && is_sooner {
-            return Ok(changed);
-        }
-        // A restore clears the deadline.
-        changed.deadline = current.deadline.or(changed.deadline);
-    }
-    if body.laggards.is_none() {
-        changed.laggards = current.laggards();
-    }
-    Ok(changed)
-}
-
-fn request(body: &RotateRequest, now: OffsetDateTime) -> Result<Request, ApiError> {
+    let deadline = body.deadline_secs.and_then(|secs| i64::try_from(secs).ok());
     Ok(Request {
-        options: options(body, now)?,
+        laggards,
+        deadline: deadline.map(|secs| timestamp(now + Duration::seconds(secs))),
+        pace: body.pace,
+        compromised: body.compromised,
         leaves_behind: body.leave_behind,
         is_new_cluster: false,
     })
@@ -112,7 +77,7 @@ pub(super) async fn rotate(
 ) -> Result<Response, Problem> {
     let request = request(&body, api.node.now())?;
     let edit = if body.running {
-        Edit::Options(body)
+        Edit::Options(request)
     } else {
         Edit::Rotate(body, request)
     };
@@ -143,11 +108,15 @@ pub(super) async fn plan(
 ) -> Result<Response, Problem> {
     let (request, now) = (request(&body, api.node.now())?, api.node.now());
     let mut cluster = ClusterObject::clone(&*api.cluster_object().await?);
+    let mut plan = RotationPlan::default();
+    if body.running {
+        set_outcome(&mut plan, adjust(&api, &cluster, request).await?);
+        return Ok(respond::ok(&plan)?);
+    }
     let mut wanted = requested_ca(&mut cluster, &body, now)?;
     if body.external_ca_urls.is_empty() {
         wanted = wanted.assume_key();
     }
-    let mut plan = RotationPlan::default();
     match plan_change(&api, &cluster, &wanted, request, Mode::Preview).await {
         Ok(None) => {}
         Ok(Some(change)) => {
@@ -159,7 +128,7 @@ pub(super) async fn plan(
             });
             plan.verdicts = verdicts(&change.verdict);
             (plan.must_rejoin, plan.warnings) = (change.must_rejoin, change.warnings);
-            plan.error = change.outcome.err().map(|refusal| refusal.to_string());
+            set_outcome(&mut plan, change.outcome);
         }
         Err(error) if error.status != StatusCode::BAD_REQUEST => return Err(error.into()),
         Err(error) => {
@@ -174,6 +143,13 @@ pub(super) async fn plan(
         }
     }
     Ok(respond::ok(&plan)?)
+}
+
+fn set_outcome(plan: &mut RotationPlan, outcome: Result<ClusterObject, Refusal>) {
+    match outcome {
+        Ok(new) => plan.options = change_policy::running(&new).map(|it| describe(it.options)),
+        Err(refusal) => plan.error = Some(refusal.to_string()),
+    }
 }
 
 fn verdicts(verdict: &Verdict) -> Vec<CaVerdict> {
@@ -220,7 +196,7 @@ fn requested_ca(
 
 enum Edit {
     Rotate(RotateRequest, Request),
-    Options(RotateRequest),
+    Options(Request),
     Abort,
 }
 
@@ -234,9 +210,9 @@ async fn apply_edit(
             let wanted = requested_ca(cluster, body, api.node.now())?;
             change_root(api, cluster, &wanted, *request).await
         }
-        Edit::Options(body) => {
-            let options = changed_options(active_rotation(cluster)?, body, api.node.now())?;
-            update_rotation_options(cluster, options)
+        Edit::Options(request) => {
+            *cluster = adjust(api, cluster, *request).await??;
+            Ok(())
         }
         Edit::Abort => {
             let is_announced = active_rotation(cluster)?.is_announced();
@@ -257,34 +233,32 @@ async fn apply_edit(
                 let signers = Signers { api, cluster };
                 signers.check_reachable(current.root, "current").await?;
             }
-            abort_rotation(cluster, timestamp(api.node.now()));
+            *cluster = ca_change::cancel(cluster, api.node.now());
             Ok(())
         }
     }
 }
 
-fn update_rotation_options(
-    cluster: &mut ClusterObject,
-    options: RotationOptions,
-) -> Result<(), ApiError> {
-    if let Some(next) = SigningCa::next(cluster).filter(|_| options.compromised) {
-        check_leaked_keys(cluster, &next.chain_pem(), true)?;
-    }
-    let rotation = active_rotation(cluster)?;
-    rotation.deadline = options.deadline;
-    rotation.laggards = options.laggards.into();
-    rotation.pace = options.pace;
-    rotation.compromised |= options.compromised;
-    Ok(())
+async fn adjust(
+    api: &ApiState,
+    cluster: &ClusterObject,
+    request: Request,
+) -> Result<Result<ClusterObject, Refusal>, ApiError> {
+    let nodes = api.read(|state| Vec::from_iter(state.nodes().cloned()));
+    let context = Context {
+        cluster,
+        nodes: &nodes.await?,
+        is_locked_out: false,
+        now: api.node.now(),
+    };
+    Ok(context.adjust(request))
 }
 
-fn active_rotation(cluster: &mut ClusterObject) -> Result<&mut RootRotation, ApiError> {
-    let root = cluster.root_ca.as_mut();
-    root.and_then(|root| root.root_rotation.as_mut())
-        .ok_or_else(|| {
-            ApiError::rpc(Code::FailedPrecondition, "no root rotation is in progress")
-                .hint("see `waxseal ca status`")
-        })
+fn active_rotation(cluster: &ClusterObject) -> Result<&RootRotation, ApiError> {
+    cluster.rotation().ok_or_else(|| {
+        ApiError::rpc(Code::FailedPrecondition, "no root rotation is in progress")
+            .hint("see `waxseal ca status`")
+    })
 }
 
 /// Aborts a rotation and keeps the current root. Returns 202.
@@ -309,50 +283,4 @@ async fn change(api: &ApiState, actor: Actor, edit: &Edit) -> Result<(), ApiErro
         }
     }
     Err(Refusal::Stale.into())
-}
-
-#[cfg(test)]
-mod tests {
-    use serde_json::json;
-
-    use super::*;
-
-    #[test]
-    fn a_running_rotation_keeps_the_options_that_a_request_omits() {
-        use Laggards::{Evict, Quarantine, Wait};
-        let now = OffsetDateTime::UNIX_EPOCH;
-        let after = |secs: Option<i64>| secs.map(|secs| timestamp(now + Duration::seconds(secs)));
-        #[rustfmt::skip]
-        let cases = [
-            // The current (laggards, deadline, compromised), the request, and the expected
-            // (laggards, deadline, pace).
-            ((Quarantine, Some(90), true), json!({"pace": 50}), (Quarantine, Some(90), 50)),
-            ((Quarantine, Some(90), true), json!({"compromised": true}), (Quarantine, Some(90), 3)),
-            ((Quarantine, Some(90), false), json!({"laggards": "evict"}), (Evict, Some(90), 3)),
-            ((Evict, Some(90), false), json!({"deadline_secs": 5}), (Evict, Some(5), 3)),
-            ((Evict, Some(9000), false), json!({"compromised": true}), (Quarantine, Some(600), 3)),
-            ((Evict, Some(90), false), json!({"compromised": true}), (Evict, Some(90), 3)),
-            ((Quarantine, None, true), json!({"laggards": "quarantine"}), (Quarantine, Some(600), 3)),
-            ((Quarantine, None, true), json!({"compromised": true}), (Quarantine, Some(600), 3)),
-            ((Quarantine, None, true), json!({"pace": 50}), (Quarantine, None, 50)),
-            ((Evict, Some(90), false), json!({"laggards": "wait"}), (Wait, None, 3)),
-            ((Wait, None, false), json!({"pace": 50}), (Wait, None, 50)),
-            ((Wait, None, false), json!({"deadline_secs": 5}), (Quarantine, Some(5), 3)),
-            ((Wait, None, false), json!({"laggards": "evict"}), (Evict, Some(600), 3)),
-            ((Wait, None, false), json!({"compromised": true}), (Quarantine, Some(600), 3)),
-        ];
-        for ((laggards, deadline, compromised), request, expected) in cases {
-            let mut current = RootRotation::default();
-            current.set_laggards(laggards);
-            (current.deadline, current.compromised) = (after(deadline), compromised);
-            current.pace = 3;
-            let body = serde_json::from_value(request.clone()).unwrap();
-            let changed = changed_options(&current, &body, now).unwrap();
-            assert_eq!(
-                (changed.laggards, changed.deadline, changed.pace),
-                (expected.0, after(expected.1), expected.2),
-                "{request} after {laggards:?}"
-            );
-        }
-    }
 }

@@ -4,6 +4,9 @@
 //! returns the actions that are due. The leader runs it after every change, and if the leader fails
 //! between two actions, the next leader carries out the rest. As in swarmkit, the new root starts
 //! signing first, and the trust bundle and join tokens switch last, with [`Action::Finish`].
+//!
+//! A new issuer under the same root goes through the same steps, and finishes by no longer accepting
+//! the previous issuer.
 
 mod change;
 mod pace;
@@ -144,7 +147,7 @@ pub enum Action {
     Quarantine(Vec<String>),
     /// Remove these workers.
     Evict(Vec<String>),
-    /// Finish the rotation by switching the trust bundle and the join tokens to the new root.
+    /// Stop accepting the previous issuer. A new root also replaces the trust bundle and the tokens.
     Finish,
 }
 

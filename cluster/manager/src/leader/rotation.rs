@@ -12,15 +12,12 @@ use waxseal_ca::{
     rotation::{self, Action, Pace, Plan, Progress},
 };
 use waxseal_cluster::{
-    Change, Renewed, SigningCa, TokenSecrets, close_issuers, finish_rotation,
-    objects::{
-        Cluster, MarkForRenewal, Node, NodeState, NodeStatus, QuarantineNodes, RemoveNode,
-        UpdateCluster, command::Op,
-    },
-    plan::{is_uncertified, rotation_view},
+    Change, SigningCa, TokenSecrets, finish_rotation,
+    objects::{Cluster, MarkForRenewal, QuarantineNodes, RemoveNode, UpdateCluster, command::Op},
+    plan::rotation_view,
     signing_issuer, timestamp,
     trust::{floor::distrusts_manager, history},
-    version_of,
+    version_of, withdraw_expiring_roots,
 };
 
 use crate::{
@@ -96,14 +93,10 @@ impl LeaderLoop for Rotation {
         for action in plan.actions {
             self.carry_out(action, &cluster, now).await?;
         }
-        // Stop accepting a compromised issuer only after a majority of managers have certificates
-        // from another issuer, so that the cluster keeps its quorum.
-        let end = plan.has_quorum.then_some(now);
-        if let Some(new) = close_issuers(&cluster, self.renewed(&plan.progress), end) {
+        // The cluster keeps its quorum only if a majority of the managers has renewed.
+        if let Some(new) = withdraw_expiring_roots(&cluster, now).filter(|_| plan.has_quorum) {
             self.update(&cluster, new).await?;
-            tracing::info!(
-                "certificates from previous intermediate issuers are no longer accepted"
-            );
+            tracing::info!("withdrew the expiring root of a canceled rotation");
         }
         let wake = plan
             .wake_at
@@ -167,7 +160,7 @@ impl Rotation {
             Action::Quarantine(node_ids) => {
                 tracing::warn!(
                     nodes = ?node_ids,
-                    "the root rotation is finishing without these nodes"
+                    "the CA change is finishing without these nodes"
                 );
                 self.propose(Op::QuarantineNodes(QuarantineNodes { node_ids }))
                     .await
@@ -175,7 +168,7 @@ impl Rotation {
             Action::Evict(node_ids) => {
                 tracing::warn!(
                     nodes = ?node_ids,
-                    "removing nodes that did not renew their certificates during the root rotation"
+                    "removing nodes that did not renew their certificates during the CA change"
                 );
                 for node_id in node_ids {
                     self.propose(Op::RemoveNode(self.removal(node_id, now)))
@@ -199,8 +192,8 @@ impl Rotation {
         }
     }
 
-    /// Switches the trusted root and the join tokens in one command. The command is rejected if the
-    /// cluster object has changed since planning.
+    /// Finishes the change in one command, which is rejected if the cluster object has changed since
+    /// planning.
     async fn finish(&self, cluster: &Cluster, now: OffsetDateTime) -> Result<(), StepError> {
         let mut secrets: TokenSecrets = [[0; TOKEN_SECRET_BYTES]; 2];
         if secrets
@@ -213,25 +206,13 @@ impl Rotation {
             return Ok(());
         };
         self.update(cluster, new).await?;
-        tracing::info!(
-            "root rotation complete: nodes trust the new root, and the join tokens have changed"
-        );
-        Ok(())
-    }
-
-    /// Returns the renewal progress. Nodes that haven't contacted a new leader yet aren't treated
-    /// as offline.
-    fn renewed(&self, progress: &[Progress]) -> Renewed {
-        let is_unknown = |node: &Arc<Node>| {
-            let status = node.status.as_ref();
-            status.map(NodeStatus::state) == Some(NodeState::Unknown) && !is_uncertified(node)
-        };
-        match renewed(progress) {
-            Renewed::Present if self.core.read(|state| state.nodes().any(is_unknown)) => {
-                Renewed::Some
-            }
-            renewed => renewed,
+        match cluster.rotation() {
+            Some(_) => tracing::info!(
+                "root rotation complete: nodes trust the new root, and the join tokens have changed"
+            ),
+            None => tracing::info!("certificates from previous issuers are no longer accepted"),
         }
+        Ok(())
     }
 
     /// Replaces the cluster object if it still equals `old`.
@@ -267,21 +248,4 @@ pub(crate) async fn extend_history(core: &Core) -> Result<bool, ProposeError> {
     core.propose_as("rotation", Op::ExtendTrustHistory(op))
         .await?;
     Ok(true)
-}
-
-fn renewed(progress: &[Progress]) -> Renewed {
-    let is_there = |is: &&Progress| {
-        !matches!(
-            is,
-            Progress::Away | Progress::NeverSeen | Progress::Quarantined
-        )
-    };
-    let is_done = |is: &Progress| *is == Progress::Done;
-    if progress.iter().all(is_done) {
-        Renewed::All
-    } else if progress.iter().filter(is_there).all(is_done) {
-        Renewed::Present
-    } else {
-        Renewed::Some
-    }
 }

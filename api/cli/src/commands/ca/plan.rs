@@ -8,7 +8,7 @@ use waxseal_api_types::ca::{
 use waxseal_client::{Client, without_rpc_prefix};
 use waxseal_cluster::counted;
 
-use super::{ROUTE, RotateArgs};
+use super::{ROUTE, RotateArgs, print_options};
 use crate::{
     dry_run,
     failure::Failure,
@@ -31,7 +31,7 @@ pub(super) async fn show(
         print_nodes(&decode_response(raw)?)?;
     }
     match plan.error {
-        Some(error) if !body.cert.is_empty() || body.generate => {
+        Some(error) if !body.cert.is_empty() || body.generate || body.running => {
             return Err(Failure::refused(error));
         }
         Some(error) => output::note(format!(
@@ -89,6 +89,7 @@ fn print_plan(plan: &RotationPlan, has_own_ca: bool) -> Result<(), Failure> {
     for warning in &plan.warnings {
         output::line(format!("Warning: {}", shown(warning)))?;
     }
+    plan.options.iter().try_for_each(print_options)?;
     let Some(method) = &plan.method else {
         return Ok(());
     };
@@ -134,23 +135,21 @@ pub(super) async fn dry_run(
     body: &RotateRequest,
 ) -> Result<(), Failure> {
     let status = client.root_status().await?;
-    if args.abort || args.running {
+    if args.abort {
         if !status.rotating {
             return Err(Failure::refused("no rotation is in progress"));
         }
-        let action = if args.abort {
-            format!(
-                "cancel the rotation, and keep the root {}",
-                status.root_digest
-            )
-        } else {
-            "change the settings of the rotation in progress".to_owned()
-        };
+        let root = &status.root_digest;
+        let action = format!("cancel the rotation, and keep the root {root}");
         return dry_run::would(args.format, [action]);
     }
     let plan = fetch(client, body).await?;
     if let Some(error) = plan.error {
         return Err(Failure::refused(error));
+    }
+    if args.running {
+        let action = "change the settings of the rotation in progress".to_owned();
+        return dry_run::would(args.format, [action]);
     }
     let change = match plan.method {
         Some(RotationMethod::SameRoot) => "sign with the CA in --cert, and keep",
