@@ -11,6 +11,7 @@ pub(crate) mod join_tokens;
 pub mod keys;
 pub mod peer_unlock;
 pub mod rejoin;
+pub mod rejoin_view;
 pub(crate) mod root;
 pub(crate) mod signing_ca;
 pub mod unlock_key;
