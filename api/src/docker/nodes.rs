@@ -9,7 +9,7 @@ use waxseal_cluster::{
     State as ClusterState, date_time, hostname,
     objects::{self, Membership, NodeRole, RemoveNode, UpdateNode, command::Op},
     timestamp,
-    trust::rejoin,
+    trust::absence::status_message,
 };
 
 use crate::{
@@ -71,7 +71,7 @@ async fn list(State(api): State<ApiState>, params: Params) -> Result<Response, A
         .read(move |state| {
             let shown = state.nodes().filter(|node| passes(&filters, node));
             shown
-                .map(|node| (Arc::clone(node), certificate_message(state, node, &now)))
+                .map(|node| (Arc::clone(node), status_message(state, node, &now)))
                 .collect::<Vec<_>>()
         })
         .await?;
@@ -80,15 +80,6 @@ async fn list(State(api): State<ApiState>, params: Params) -> Result<Response, A
             .iter()
             .map(|(node, standing)| node_json(node, standing.as_deref())),
     )
-}
-
-/// Returns the status message about a node's certificate, if any.
-fn certificate_message(
-    state: &waxseal_cluster::State,
-    node: &objects::Node,
-    now: &prost_types::Timestamp,
-) -> Option<String> {
-    rejoin::status_message(node, state.cluster()?, now)
 }
 
 /// Rejects invalid `role` and `membership` filter values.
@@ -125,9 +116,7 @@ fn passes(filters: &Filters, node: &objects::Node) -> bool {
 async fn inspect(State(api): State<ApiState>, Id(id): Id) -> Result<Response, ApiError> {
     let node = api.find(KIND, &id, |state, id| state.find_node(id)).await?;
     let now = timestamp(api.node.now());
-    let standing = api
-        .read(|state| certificate_message(state, &node, &now))
-        .await?;
+    let standing = api.read(|state| status_message(state, &node, &now)).await?;
     respond::ok(&node_json(&node, standing.as_deref()))
 }
 

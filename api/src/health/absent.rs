@@ -6,10 +6,13 @@ use waxseal_api_types::{
     findings::{Finding, Severity},
 };
 use waxseal_cluster::{
-    State, awaits_approval, date_time, hostname, is_waxseal_node,
+    State, awaits_approval, date_time, hostname,
     objects::{Availability, Node, NodeRole, NodeState, Reachability},
     plan::is_revoked,
-    trust::unlock_key::name_or_id,
+    trust::{
+        absence::{Lockout, lockout},
+        unlock_key::name_or_id,
+    },
 };
 
 use super::{Inputs, Refine, finding, node_subject, time};
@@ -44,7 +47,7 @@ pub(super) fn check(inputs: &Inputs, state: &State, findings: &mut Vec<Finding>)
                 .map(|problem| unresponsive(node, problem)),
             (None, _) if is_member && !inputs.has_leader() => None,
             (_, Some(Remedy::JoinThisSwarm)) if is_split => None,
-            (_, Some(remedy)) => Some(describe(remedy, node, inputs.now)),
+            (_, Some(remedy)) => Some(describe(state, remedy, node, inputs.now)),
             (_, None) => reconnecting(node).filter(|_| inputs.has_leader()),
         };
         findings.extend(found.map(|finding| finding.about(node_subject(node))));
@@ -150,7 +153,7 @@ fn start(node: &Node) -> String {
     }
 }
 
-fn describe(remedy: Remedy, node: &Node, now: OffsetDateTime) -> Finding {
+fn describe(state: &State, remedy: Remedy, node: &Node, now: OffsetDateTime) -> Finding {
     let (name, id) = (name_or_id(node), &*node.id);
     // A manager that was left behind isn't marked as down right away.
     let remove: &[&str] = if is_down(node) {
@@ -188,15 +191,15 @@ fn describe(remedy: Remedy, node: &Node, now: OffsetDateTime) -> Finding {
             }
             .fix(format!("run {removal}"))
         }
-        Remedy::Start => down(node, &removal, now),
+        Remedy::Start => down(state, node, &removal, now),
     }
 }
 
-fn down(node: &Node, removal: &str, now: OffsetDateTime) -> Finding {
+fn down(state: &State, node: &Node, removal: &str, now: OffsetDateTime) -> Finding {
     let name = name_or_id(node);
     let since = node.state_since.as_ref().and_then(date_time);
     let mut fix = start(node);
-    let text = match since.filter(|_| is_down(node)) {
+    let mut text = match since.filter(|_| is_down(node)) {
         Some(since) => {
             if now - since >= REMOVAL_DELAY {
                 fix = format!("{fix}; if it is permanently gone, run {removal}");
@@ -205,10 +208,12 @@ fn down(node: &Node, removal: &str, now: OffsetDateTime) -> Finding {
         }
         None => format!("node {name} is not responding"),
     };
-    if node.quarantined_at.is_some() && !is_waxseal_node(node) {
-        fix = format!(
-            "{name} missed a root rotation, so run docker swarm leave on it and join it again"
-        );
+    if let Some(Lockout {
+        reason,
+        step: Some(step),
+    }) = lockout(state, node, now)
+    {
+        (text, fix) = (format!("{text}, and {reason}"), step.replace('`', ""));
     }
     let found = finding(Code::NodeDown, text).fix(fix);
     // A drained worker is down for maintenance.

@@ -5,7 +5,9 @@ use waxseal_cluster::State;
 
 use waxseal_cluster::trust::unlock_key::name_or_id;
 
-use super::{Inputs, Reach, Refine, finding, is_about_reporter, next_steps, node_subject, subject};
+use super::{
+    Inputs, Reach, Refine, Situation, finding, is_about_reporter, next_steps, node_subject, subject,
+};
 use crate::cluster::{LocalNodeState, Warning};
 
 pub(super) fn findings(inputs: &Inputs, cluster: Option<&State>) -> Vec<Finding> {
@@ -38,6 +40,9 @@ fn from_warning(inputs: &Inputs, cluster: Option<&State>, warning: &Warning) -> 
     match code {
         _ if !warning.fix.is_empty() => found.fix(&warning.fix),
         Code::NoSession | Code::ManagerLeftBehind | Code::ManagerIdentityInUse => {
+            with_next_steps(inputs, found)
+        }
+        Code::RejoinPending if local.situation == Some(Situation::NeedsRejoin) => {
             with_next_steps(inputs, found)
         }
         Code::UnlockMethodFailing if local.state == LocalNodeState::Locked => found.fix(

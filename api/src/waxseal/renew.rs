@@ -15,7 +15,7 @@ use waxseal_cluster::{
         command::Op,
     },
     timestamp,
-    trust::rejoin,
+    trust::absence::status_message,
 };
 
 use crate::{
@@ -49,7 +49,7 @@ async fn list(State(api): State<ApiState>) -> Result<Response, Problem> {
     let now = timestamp(api.node.now());
     let listed: Vec<_> = api
         .read(move |state| {
-            let standing = |node: &Node| rejoin::status_message(node, state.cluster()?, &now);
+            let standing = |node: &Node| status_message(state, node, &now);
             let (nodes, ca_end) = (state.nodes(), state.node_ca_expiration());
             nodes
                 .map(|node| newest(node, standing(node), ca_end))

@@ -533,12 +533,19 @@ fn check_proof(
     if !statement.is_signed(request.signature, &leaf) {
         return Err(ReclaimRefusal::BadProof);
     }
-    let key = PublicKeyDigest::of_certificate_der(&leaf);
-    let presented = KnownCertificate {
+    let presented = known_certificate(&identity, &leaf)?;
+    Ok((identity, presented))
+}
+
+fn known_certificate(
+    identity: &NodeIdentity,
+    leaf: &CertificateDer<'_>,
+) -> Result<KnownCertificate, IdentityError> {
+    let key = PublicKeyDigest::of_certificate_der(leaf);
+    Ok(KnownCertificate {
         serial: identity.serial,
         public_key: key.map_err(|_| IdentityError::Malformed)?,
-    };
-    Ok((identity, presented))
+    })
 }
 
 fn decide(
@@ -551,17 +558,7 @@ fn decide(
     // 2. The issuer must be one of the cluster's known CAs.
     let issuer = find_issuer(request.certificate, view.issuers)?;
     // 3. Check the node's current record.
-    let Some(record) = eligible_record(&identity, view)? else {
-        let node_id = identity.node_id;
-        return Err(ReclaimRefusal::Removed { node_id });
-    };
-    let Some(newest) = record.newest else {
-        return Err(possible_clone(&identity));
-    };
-    let is_unrecorded = !is_current(&record, &identity.node_id, &presented, view);
-    if is_unrecorded && !view.nodes.may_have_lost(&identity) {
-        return Err(possible_clone(&identity));
-    }
+    let (record, newest, is_unrecorded) = check_record(&identity, &presented, view)?;
     // 4. Check the new key.
     let csr = check_new_key(request, &identity.node_id, &presented, view)?;
     let (old_key, new_key) = (presented.public_key, csr.public_key_digest());
@@ -594,6 +591,43 @@ fn decide(
             csr,
         }),
     }
+}
+
+/// Returns what [`decide_reclaim`] would decide about the first request with this certificate, if the
+/// node proved that it has the key. Returns `None` if the request would be granted.
+///
+/// # Errors
+/// Returns the reason that the request would be rejected.
+pub fn foresee_reclaim(
+    certificate: &CertificateDer<'_>,
+    view: &ReclaimView<'_>,
+    now: OffsetDateTime,
+) -> Result<Option<ReclaimWait>, ReclaimRefusal> {
+    let identity = peer_identity(std::slice::from_ref(certificate))?;
+    let presented = known_certificate(&identity, certificate)?;
+    let issuer = find_issuer(certificate, view.issuers)?;
+    let (record, _, is_unrecorded) = check_record(&identity, &presented, view)?;
+    let reason = (is_unrecorded.then_some(ReclaimWait::Unrecorded))
+        .or_else(|| outside_window(&identity, issuer, view, now));
+    Ok(reason.filter(|_| record.approved != Some(presented.public_key)))
+}
+
+/// Returns the node's record, its newest certificate, and whether the presented one has no record.
+fn check_record(
+    identity: &NodeIdentity,
+    presented: &KnownCertificate,
+    view: &ReclaimView<'_>,
+) -> Result<(ReclaimRecord, KnownCertificate, bool), ReclaimRefusal> {
+    let Some(record) = eligible_record(identity, view)? else {
+        let node_id = identity.node_id.clone();
+        return Err(ReclaimRefusal::Removed { node_id });
+    };
+    let newest = record.newest.ok_or_else(|| possible_clone(identity))?;
+    let is_unrecorded = !is_current(&record, &identity.node_id, presented, view);
+    if is_unrecorded && !view.nodes.may_have_lost(identity) {
+        return Err(possible_clone(identity));
+    }
+    Ok((record, newest, is_unrecorded))
 }
 
 /// Returns whether the cluster has recorded this certificate, and the node hasn't replaced it.

@@ -42,6 +42,8 @@ pub enum SessionStatus {
         error: String,
         /// True if a manager responded that an operator must let this node rejoin.
         is_blocked: bool,
+        /// True if this node rejected a manager whose records are older than its own.
+        is_ahead: bool,
     },
     /// A manager has registered this node.
     Registered {
@@ -101,4 +103,6 @@ pub struct RenewalStatus {
     pub rejoin_reason: Option<&'static str>,
     /// True if the last attempt failed because the cluster has no record of this node.
     pub is_unknown_node: bool,
+    /// True if the last attempt failed because this node and the manager have no CA that both trust.
+    pub needs_token: bool,
 }

@@ -1,5 +1,6 @@
 //! Trust within the cluster: roots, certificates, join tokens, and removed nodes.
 
+pub mod absence;
 pub mod admission;
 pub mod ca_change;
 pub mod change_policy;

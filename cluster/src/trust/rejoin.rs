@@ -6,17 +6,16 @@ use std::time::Duration;
 
 use prost_types::Timestamp;
 use time::OffsetDateTime;
-use waxseal_ca::{CaKind, CaValidity, IssuerInfo, reclaim::KnownIssuer};
+use waxseal_ca::{IssuerInfo, reclaim::KnownIssuer};
 
-use super::signing_ca::{SigningCa, lists_root};
+use super::signing_ca::SigningCa;
 use crate::{
     CertificateStatus, Record, TRUST_LEVEL,
     objects::{
-        Cluster, Node, NodeState, PendingReturn, PossibleClone,
-        nodes::node_state,
+        Cluster, Node, PendingReturn, PossibleClone,
         timestamps::{date_time, instant},
     },
-    state::{State, feature_level::is_waxseal_node},
+    state::State,
 };
 
 /// Default rejoin window: a node can rejoin without operator approval for 30 days after its
@@ -127,89 +126,6 @@ pub fn may_have_lost_record(state: &State, serial: &[u8]) -> bool {
         && state.certificate(serial).is_none()
 }
 
-/// Tells the operator what to run if a node's certificate is invalid or may have been copied.
-/// Returns `None` if the node is healthy.
-pub fn status_message(node: &Node, cluster: &Cluster, now: &Timestamp) -> Option<String> {
-    let copied = possible_clone(node, now).map(|clone| {
-        let addr = &clone.addr;
-        let what = if may_rejoin_with(node, &clone.serial) {
-            "its current certificate was presented by another host at"
-        } else {
-            "one of its previous certificates was presented from"
-        };
-        format!("{what} {addr}, so the node may have been cloned; see `waxseal node returns`")
-    });
-    match (copied, certificate_problem(node, cluster, now)) {
-        (Some(copied), Some(problem)) => Some(format!("{copied}; {problem}")),
-        (copied, problem) => copied.or(problem),
-    }
-}
-
-fn certificate_problem(node: &Node, cluster: &Cluster, now: &Timestamp) -> Option<String> {
-    let id = &node.id;
-    if let Some(pending) = pending_rejoin(node, now) {
-        let (addr, reason) = (&pending.addr, &pending.reason);
-        let key = if pending.is_unverified {
-            " --key KEY"
-        } else {
-            ""
-        };
-        return Some(format!(
-            "waiting for approval to rejoin from {addr} ({reason}); run `waxseal node approve \
-             {id}{key}`"
-        ));
-    }
-    if node_state(node) == NodeState::Ready {
-        return None;
-    }
-    let why = invalidity_reason(node, cluster, now)?;
-    Some(
-        match (is_waxseal_node(node), rejoin_window(cluster).is_zero()) {
-            (false, _) => format!(
-                "{why}, and a Docker Engine cannot rejoin automatically; run `docker swarm leave` \
-                 on it, join it again with the command from `docker swarm join-token worker`, \
-                 then remove this record with `docker node rm {id}`"
-            ),
-            (true, false) => {
-                format!("{why}; it will rejoin with its existing key when it is back online")
-            }
-            (true, true) => {
-                format!(
-                    "{why}; when it is back online, run `waxseal node approve {id}` to let it \
-                     rejoin"
-                )
-            }
-        },
-    )
-}
-
-fn invalidity_reason(node: &Node, cluster: &Cluster, now: &Timestamp) -> Option<String> {
-    let certificate = node.certificate.as_ref();
-    let ended = certificate.and_then(|certificate| certificate.not_after.as_ref());
-    if let Some(ended) = ended.filter(|ended| instant(ended) < instant(now)) {
-        let day = date_time(ended).map_or_else(String::new, |at| format!(" on {}", at.date()));
-        return Some(format!("its certificate expired{day}"));
-    }
-    let chain =
-        certificate.map(|cert| CaValidity::all_from_pem(CaKind::Intermediate, &cert.certificate));
-    if let Some(ca) = chain
-        .iter()
-        .flatten()
-        .find(|ca| ca.not_after.unix_timestamp() < now.seconds)
-    {
-        return Some(format!(
-            "a CA certificate in its chain expired on {}",
-            ca.not_after.date()
-        ));
-    }
-    let held = node.description().tls_info.as_ref()?;
-    let missed = !held.trust_root.is_empty()
-        && !lists_root(&held.trust_root, SigningCa::current(cluster).root)
-        && cluster.rotation().is_none();
-    missed
-        .then(|| "it was offline when the root was rotated, or it couldn't switch to it".to_owned())
-}
-
 /// Returns true if a node has no valid certificate because an operator revoked it.
 pub fn is_revoked(state: &State, node: &Node, now: OffsetDateTime) -> bool {
     let newest = node.certificate.as_ref();
@@ -263,111 +179,4 @@ fn parse_known_issuers(
 ) -> Vec<KnownIssuer> {
     let issuers = IssuerInfo::all_from_pem(pem).unwrap_or_default();
     issuers.into_iter().map(as_known).collect()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::{
-        objects::{
-            Certificate, NodeDescription, NodeRole, NodeStatus, NodeTlsInfo, RootCa, RootRotation,
-        },
-        testing::{at, describe, node},
-    };
-
-    const NOW: Timestamp = Timestamp {
-        seconds: 1_000,
-        nanos: 0,
-    };
-
-    fn cluster() -> Cluster {
-        Cluster {
-            root_ca: Some(RootCa {
-                ca_cert: b"present".to_vec(),
-                ..RootCa::default()
-            }),
-            ..Cluster::default()
-        }
-    }
-
-    fn down(plugins: &[(&str, &str)], trust: &[u8], not_after: i64) -> Node {
-        let mut down = node("n1", NodeRole::Worker);
-        down.description = Some(
-            NodeDescription {
-                tls_info: Some(NodeTlsInfo {
-                    trust_root: trust.to_vec(),
-                    ..NodeTlsInfo::default()
-                }),
-                ..NodeDescription::default()
-            }
-            .into(),
-        );
-        describe(&mut down, plugins);
-        down.status = Some(NodeStatus {
-            state: NodeState::Down.into(),
-            ..NodeStatus::default()
-        });
-        down.certificate = Some(Certificate {
-            not_after: Some(at(not_after)),
-            ..Certificate::default()
-        });
-        down
-    }
-
-    fn message(node: &Node) -> String {
-        status_message(node, &cluster(), &NOW).unwrap_or_default()
-    }
-
-    #[test]
-    fn nodes_with_a_valid_certificate_have_no_message() {
-        assert_eq!(message(&down(&[], b"present", 2_000)), "");
-        assert_eq!(message(&down(&[], b"", 2_000)), "");
-        let mut ready = down(&[], b"former", 10);
-        ready.status.as_mut().unwrap().set_state(NodeState::Ready);
-        assert_eq!(message(&ready), "");
-        let mut rotating = cluster();
-        let root = rotating.root_ca.as_mut().unwrap();
-        root.root_rotation = Some(RootRotation::default());
-        let before = down(&[], b"former", 2_000);
-        assert_eq!(status_message(&before, &rotating, &NOW), None);
-    }
-
-    #[test]
-    fn engines_have_to_join_again_and_waxseal_nodes_rejoin() {
-        for (trust, not_after, why) in [
-            (&b"present"[..], 10, "expired on 1970-01-01"),
-            (b"former", 2_000, "offline when the root was rotated"),
-        ] {
-            let engine = message(&down(&[("Network", "host")], trust, not_after));
-            assert!(engine.contains(why), "{engine}");
-            assert!(engine.contains("docker swarm leave"), "{engine}");
-            let ours = message(&down(&[("Waxseal", "host")], trust, not_after));
-            assert!(
-                ours.contains(why) && ours.contains("its existing key"),
-                "{ours}"
-            );
-            assert!(!ours.contains("leave"), "{ours}");
-        }
-    }
-
-    #[test]
-    fn a_possible_clone_is_named_first_and_expires() {
-        let mut noted = down(&[("Waxseal", "host")], b"former", 10);
-        noted.pending_return = Some(PendingReturn {
-            addr: "192.0.2.1".into(),
-            asked_at: Some(NOW),
-            ..PendingReturn::default()
-        });
-        assert!(message(&noted).contains("waxseal node approve n1"));
-        noted.possible_clone = Some(PossibleClone {
-            addr: "192.0.2.2".into(),
-            at: Some(NOW),
-            ..PossibleClone::default()
-        });
-        let both = message(&noted);
-        let (clone, pending) = (both.find("192.0.2.2"), both.find("192.0.2.1"));
-        assert!(clone.is_some() && clone < pending, "{both}");
-        noted.possible_clone.as_mut().unwrap().at = Some(at(1_000 - 30 * 86_400));
-        assert!(!message(&noted).contains("192.0.2.2"));
-    }
 }

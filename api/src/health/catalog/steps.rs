@@ -51,6 +51,8 @@ pub enum Situation {
     },
     /// The managers block this worker until an operator lets it rejoin.
     BlockedWorker,
+    /// This worker rejects its managers, or they no longer trust the issuer of its certificate.
+    NeedsRejoin,
     /// This manager was demoted while it was offline.
     MissedDemotion,
     /// The join is unfinished, but the quorum may already depend on this node.
@@ -150,6 +152,12 @@ fn for_situation(situation: &Situation) -> Vec<String> {
         Situation::BlockedWorker => owned(&[
             "on a manager, run waxseal node returns to see how to approve this node; until then, \
              don't restart its tasks, because they may have the only copy of a secret",
+        ]),
+        Situation::NeedsRejoin => owned(&[
+            "save the output of waxseal swarm join-token -q worker from a manager that you trust, \
+             and run waxseal node rejoin --token-file FILE HOST:PORT here; this node keeps its ID",
+            "if the cluster wasn't recovered and its CA wasn't compromised, this node may be \
+             reaching only an outdated manager, so start the other managers instead",
         ]),
         Situation::MissedDemotion => owned(&[
             "run waxseal status on a remaining manager, because this node was demoted and its data \

@@ -85,6 +85,15 @@ impl RenewError {
         )
     }
 
+    fn needs_token(&self) -> bool {
+        use RejoinError::{Behind, Call, Path, Unproven};
+        match self {
+            RenewError::Rejoin(Path(_) | Behind(_) | Unproven(_)) => true,
+            RenewError::Rejoin(Call(status)) => Reason::of(status) == Some(Reason::UntrustedIssuer),
+            _ => false,
+        }
+    }
+
     /// Returns true if a certificate was rejected, in which case an ordinary renewal can't succeed.
     fn is_certificate_failure(&self) -> bool {
         matches!(self, RenewError::Unreachable(error) if error.is_certificate_failure())
@@ -131,6 +140,7 @@ pub(crate) async fn run_renewals(context: Arc<AgentContext>) {
                     status.renewal.error = Some(error.to_string());
                 }
                 status.renewal.is_unknown_node = error.is_unknown_node();
+                status.renewal.needs_token = error.needs_token();
             });
             // No leader can be elected if every manager's certificate is expired or not yet valid.
             if error.is_isolated(failures)

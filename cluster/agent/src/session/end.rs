@@ -85,6 +85,12 @@ impl SessionEnd {
         matches!(self, SessionEnd::Unreachable(it) if matches!(it.cause, Unreachable::Distrusted(_)))
     }
 
+    /// Returns true if this node rejected a manager whose records are older than its own.
+    pub(super) fn is_outdated_manager(&self) -> bool {
+        use waxseal_cluster::trust::admission::Distrust::Outdated;
+        matches!(self, SessionEnd::Unreachable(it) if matches!(it.cause, Unreachable::Distrusted(Outdated)))
+    }
+
     /// Returns true if a manager is running, but either side declined the session. Unlike a
     /// connection error, the reason tells the operator what to do.
     pub(super) fn is_declined(&self) -> bool {

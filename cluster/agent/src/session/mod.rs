@@ -251,6 +251,7 @@ impl SessionLoop {
             SessionStatus::Failing {
                 failures,
                 error: end.to_string(),
+                is_ahead: end.is_outdated_manager(),
                 is_blocked: matches!(
                     end.reason(),
                     Some(Reason::AwaitsApproval | Reason::UnsavedValues)

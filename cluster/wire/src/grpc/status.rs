@@ -29,6 +29,8 @@ pub enum Reason {
     UnsavedValues,
     /// An operator must approve the caller.
     AwaitsApproval,
+    /// The certificate's issuer is unknown or compromised, so it can't be used to rejoin.
+    UntrustedIssuer,
 }
 
 /// The status codes and texts that identify a reason if the peer doesn't send one. Docker and older
@@ -57,6 +59,7 @@ impl Reason {
         (Reason::TryAgain, "try-again"),
         (Reason::UnsavedValues, "unsaved-values"),
         (Reason::AwaitsApproval, "awaits-approval"),
+        (Reason::UntrustedIssuer, "untrusted-issuer"),
     ];
 
     /// Adds this reason to a status, replacing any other.
@@ -147,6 +150,9 @@ pub fn rejoin_status(refusal: &ReclaimRefusal) -> Status {
         ReclaimRefusal::KeyInUse => Code::AlreadyExists,
         ReclaimRefusal::Removed { .. } => {
             return Reason::Removed.attach(Status::permission_denied(refusal.to_string()));
+        }
+        ReclaimRefusal::CompromisedIssuer | ReclaimRefusal::UnknownIssuer => {
+            return Reason::UntrustedIssuer.attach(Status::permission_denied(refusal.to_string()));
         }
         _ => Code::PermissionDenied,
     };

@@ -171,6 +171,7 @@ impl Daemon {
                 is_worker: !view.is_manager(),
             },
             LocalNodeState::Active if view.is_blocked_worker() => Situation::BlockedWorker,
+            _ if view.needs_rejoin() => Situation::NeedsRejoin,
             _ if manager.iter().any(|it| it.raft.missed_its_demotion()) => {
                 Situation::MissedDemotion
             }

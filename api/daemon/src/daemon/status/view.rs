@@ -68,6 +68,16 @@ impl View {
         ) && !self.is_manager()
     }
 
+    /// Returns true if this is a worker that can't agree with its managers on whom to trust.
+    pub(crate) fn needs_rejoin(&self) -> bool {
+        let needs_rejoin = |status: &AgentStatus| match status.session {
+            SessionStatus::Registered { .. } => false,
+            SessionStatus::Failing { is_ahead: true, .. } => true,
+            _ => status.renewal.error.is_some() && status.renewal.needs_token,
+        };
+        self.agent.iter().any(|it| needs_rejoin(&it.borrow())) && !self.is_manager()
+    }
+
     /// Returns true if this node has the manager role, even if the manager is not running.
     pub(crate) fn is_manager(&self) -> bool {
         self.local_manager
