@@ -52,9 +52,7 @@ pub(super) fn check(inputs: &Inputs, state: &State, findings: &mut Vec<Finding>)
         let found = finding(Code::BackupOutdated, reason.to_string());
         findings.push(with_backup_command(state, for_production(inputs, found)));
     }
-    if let Some(text) = describe_exposure(state) {
-        findings.push(for_production(inputs, finding(Code::KeysExposed, text)));
-    }
+    findings.extend(exposed_keys(state).map(|found| for_production(inputs, found)));
     if keys::unfinished_rotation(state) != KeyRotation::None {
         let text = "`waxseal swarm rotate-keys` hasn't finished, so some old keys are still in use";
         findings.push(finding(Code::KeyRotationUnfinished, text));
@@ -104,6 +102,18 @@ fn rejected_ca(inputs: &Inputs, state: &State, cluster: &Cluster) -> Option<Find
         Some(_) => found,
         None => found.severity(Severity::Notice),
     })
+}
+
+/// Suggests `rotate-keys` only while it can replace one of the keys.
+fn exposed_keys(state: &State) -> Option<Finding> {
+    let mut found = finding(Code::KeysExposed, describe_exposure(state)?);
+    let (_, keys) = keys::exposure(state)?;
+    let steps: Option<Vec<_>> = keys.iter().map(|key| key.remaining_step(state)).collect();
+    if let Some(steps) = steps {
+        found = found.fix(steps.join("; ").replace('`', ""));
+        found.command.clear();
+    }
+    Some(found)
 }
 
 /// Names the keys that a revoked or forcibly removed manager had, if any are still in use.

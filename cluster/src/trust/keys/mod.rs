@@ -76,6 +76,20 @@ impl Credential {
         })
     }
 
+    /// Returns the step that is left for a retired key, or `None` if `rotate-keys` can replace it.
+    pub fn remaining_step(&self, state: &State) -> Option<&'static str> {
+        match (self.progress(state)?, self.method) {
+            (Progress::Due | Progress::Replaced, _) => None,
+            (Progress::Staged, Method::NodeCa) => {
+                Some("wait for the rotation that `waxseal ca status` shows")
+            }
+            (Progress::Staged, Method::ServiceRoot) if !self.is_imported(state) => {
+                Some("wait for the rotation that `waxseal identity status` shows")
+            }
+            (Progress::Staged | Progress::Manual, _) => Some(self.advice),
+        }
+    }
+
     /// Returns true if a generated key can't or must not take the place of the operator's key.
     pub fn is_imported(&self, state: &State) -> bool {
         let has_own_ca = |cluster: &Cluster| {

@@ -90,8 +90,9 @@ pub const CREDENTIALS: &[Credential] = &[
         effect: "every node renews its certificate under a generated root, and limited join tokens \
                  stop working",
         advice: "replace your own CA for nodes with `waxseal ca rotate --compromised --cert FILE \
-                 --key FILE`; if you use an external CA, rotate to a new root, because stock \
-                 engines trust a former manager's certificate until you do",
+                 --key FILE`; for an external CA, pass a new root and --external-ca-url URL instead \
+                 of --key, because stock engines trust a former manager's certificate until the root \
+                 changes",
         keys: |holdings| {
             [holdings.cluster.map(SigningCa::current), holdings.cluster.and_then(SigningCa::next)]
                 .map(|ca| Vec::from_iter(public_key(ca.map(SigningCa::certificate))))
