@@ -40,6 +40,9 @@ const MIN_SUGGESTION_TIME: Duration = Duration::from_secs(60);
 const NO_SUGGESTION_TIME: Duration = Duration::from_secs(3600);
 /// Maximum number of attempts to store a certificate while its secret keeps changing.
 const MAX_STORE_ATTEMPTS: usize = 10;
+/// How long to keep a certificate while the disk is full, and how often to try to store it.
+const STORE_TIMEOUT: Duration = Duration::from_secs(10 * 60);
+const STORE_INTERVAL: Duration = Duration::from_secs(5);
 
 pub(super) struct Certificates {
     core: Arc<Core>,
@@ -263,7 +266,7 @@ impl Certificates {
     }
 
     async fn store(&self, job: &Job, value: &StoredValue) -> Result<(), FetchError> {
-        let mut attempts = 1;
+        let (mut attempts, started) = (1, Instant::now());
         loop {
             let secrets = self.wanted(job)?.secrets;
             let changes = self.core.read(|state| {
@@ -282,6 +285,9 @@ impl Certificates {
                     if attempts < MAX_STORE_ATTEMPTS =>
                 {
                     attempts += 1
+                }
+                Err(ProposeError::NoSpace { .. }) if started.elapsed() < STORE_TIMEOUT => {
+                    sleep(STORE_INTERVAL).await;
                 }
                 Err(cause) => {
                     return Err(error(&format!("failed to store the certificate: {cause}")));

@@ -4,6 +4,7 @@
 
 mod challenges;
 mod order;
+mod retry;
 pub(crate) mod transport;
 
 use std::{ops::Range, time::Duration};

@@ -5,24 +5,25 @@ use std::time::Duration;
 use http::StatusCode;
 use instant_acme::{Error, Identifier, NewOrder, Order, OrderStatus};
 use time::OffsetDateTime;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{sleep, timeout};
 use waxseal_ca::{
     Clock,
     x509::server::{ServerCertificate, ServerKey},
 };
 
 use super::{
-    Account, Acme, DnsProgram, certificate_id, challenges::Challenges, explain, failure, reason,
+    Account, Acme, DnsProgram, certificate_id,
+    challenges::Challenges,
+    explain, failure, reason,
+    retry::{Stake, Step},
 };
 use crate::FetchError;
 
 /// Time limit for the validation, and again for the issuance. Some CAs need minutes.
 const STEP_TIMEOUT: Duration = Duration::from_secs(10 * 60);
-const MIN_POLL_INTERVAL: Duration = Duration::from_millis(250);
-const MAX_POLL_INTERVAL: Duration = Duration::from_secs(4);
-/// Some CAs ask for a day between polls, even if they finish within seconds.
-const MAX_REQUESTED_INTERVAL: Duration = Duration::from_secs(60);
-/// Maximum number of certificate requests if the order shows that a request had no effect.
+/// Time limit for a busy CA to accept a new order.
+const START_TIMEOUT: Duration = Duration::from_secs(2 * 60);
+/// Maximum number of certificate requests that have no effect, unless the CA asks for a retry.
 const MAX_FINALIZATIONS: usize = 3;
 /// With a larger difference, the leader would reject the certificate or renew it at the wrong time.
 const MAX_CLOCK_SKEW: time::Duration = time::Duration::HOUR;
@@ -74,27 +75,34 @@ impl Acme {
         clock: &dyn Clock,
     ) -> Result<ValidatedOrder<'a>, OrderError> {
         let mut challenges = Challenges::new(dns);
+        let limit = STEP_TIMEOUT + dns.map_or(Duration::ZERO, |dns| dns.wait);
         let validating = async {
-            let mut order = self.start(account, names, replaces, clock).await?;
-            let started = Instant::now();
+            let step = Step::new(&self.0, Stake::Nothing, START_TIMEOUT);
+            let mut order = loop {
+                let started = self.start(account, names, replaces, clock).await;
+                if let Some(order) = step.settle(started.map(Some)).await? {
+                    break order;
+                }
+            };
+            let step = Step::new(&self.0, Stake::Order, STEP_TIMEOUT);
             loop {
                 let prepared = challenges.prepare(&mut order, names).await;
-                if self.is_done(prepared.map(|()| true), started).await? {
+                if step.settle(prepared.map(Some)).await?.is_some() {
                     break;
                 }
             }
-            let started = Instant::now();
+            let step = Step::new(&self.0, Stake::Order, STEP_TIMEOUT);
             loop {
-                let step = async {
+                let poll = async {
                     let is_valid = challenges.advance(&mut order, &self.0).await?;
-                    Ok(is_valid && order.refresh().await?.status != OrderStatus::Pending)
+                    let is_done = is_valid && order.refresh().await?.status != OrderStatus::Pending;
+                    Ok(is_done.then_some(()))
                 };
-                if self.is_done(step.await, started).await? {
+                if step.settle(poll.await).await?.is_some() {
                     return Ok(order);
                 }
             }
         };
-        let limit = STEP_TIMEOUT + dns.map_or(Duration::ZERO, |dns| dns.wait);
         let result = timeout(limit, validating).await;
         let result = result.unwrap_or_else(|_| Err(challenges.failure("it didn't finish in time")));
         challenges.clean_up().await;
@@ -153,36 +161,6 @@ impl Acme {
         status == StatusCode::TOO_MANY_REQUESTS || status == StatusCode::SERVICE_UNAVAILABLE
     }
 
-    /// Returns true if a step has finished. Otherwise, waits until the step should be repeated. A
-    /// CA may shed load, and a lagging replica may not know a new order yet.
-    async fn is_done(&self, result: Result<bool, Error>, started: Instant) -> Result<bool, Error> {
-        let last = self.0.last_response();
-        let is_transient = |error: &Error| match error {
-            Error::Api(problem) => {
-                problem.r#type.as_deref() == Some("urn:ietf:params:acme:error:badNonce")
-                    || last.status.is_server_error()
-                    || last.status == StatusCode::NOT_FOUND
-            }
-            Error::Other(other) => other
-                .downcast_ref()
-                .is_some_and(|own: &FetchError| own.is_unavailable),
-            _ => false,
-        };
-        match result {
-            Ok(true) => return Ok(true),
-            Err(error) if !is_transient(&error) || last.retry_after > Some(STEP_TIMEOUT) => {
-                return Err(error);
-            }
-            _ => {}
-        }
-        let requested = last
-            .retry_after
-            .map(|delay| delay.min(MAX_REQUESTED_INTERVAL));
-        let delay = requested.unwrap_or(MAX_POLL_INTERVAL.min(started.elapsed() / 4));
-        sleep(delay.max(MIN_POLL_INTERVAL)).await;
-        Ok(false)
-    }
-
     fn order_error(&self, error: Error, may_be_issued: bool) -> OrderError {
         let last = self.0.last_response();
         OrderError {
@@ -218,8 +196,9 @@ impl ValidatedOrder<'_> {
     /// Giving up would lose a certificate that counts toward the CA's limits, so this continues
     /// through an outage. Only the order's status shows whether a failed request had an effect.
     async fn finalize(&mut self, request: &[u8]) -> Result<String, OrderError> {
-        let (acme, started) = (self.acme, Instant::now());
-        let (mut is_accepted, mut rejections) = (false, Vec::<OrderError>::new());
+        let acme = self.acme;
+        let step = Step::new(&acme.0, Stake::Certificate, STEP_TIMEOUT);
+        let (mut is_accepted, mut rejection, mut attempts_left) = (false, None, MAX_FINALIZATIONS);
         loop {
             let status = self.order.refresh().await.map(|state| state.status);
             let result = match status {
@@ -229,29 +208,34 @@ impl ValidatedOrder<'_> {
                     let error = FetchError::new(format!(
                         "the CA declined to issue the certificate: {reason}"
                     ));
-                    return Err(rejections.pop().unwrap_or(error.into()));
+                    return Err(rejection.unwrap_or(error.into()));
                 }
                 Ok(OrderStatus::Ready) if !is_accepted => {
-                    let is_final = rejections.len() >= MAX_FINALIZATIONS;
-                    if let Some(last) =
-                        rejections.pop_if(|last| is_final || last.retry_after.is_some())
-                    {
+                    if let Some(last) = rejection.take_if(|_| attempts_left == 0) {
                         return Err(last);
                     }
-                    match self.order.finalize_csr(request).await {
-                        Ok(()) => is_accepted = true,
-                        Err(error) => rejections.push(acme.order_error(error, false)),
-                    }
-                    Ok(false)
+                    let Err(error) = self.order.finalize_csr(request).await else {
+                        is_accepted = true;
+                        continue;
+                    };
+                    let delay = step.retry_delay(&error, Stake::Order);
+                    let error = acme.order_error(error, false);
+                    attempts_left = match (error.retry_after, delay) {
+                        (None, _) => attempts_left - 1,
+                        (Some(_), Some(_)) => attempts_left,
+                        (Some(_), None) => 0,
+                    };
+                    rejection = Some(error);
+                    sleep(delay.unwrap_or_default()).await;
+                    continue;
                 }
-                Ok(OrderStatus::Valid) => match self.order.certificate().await {
-                    Ok(Some(chain)) => return Ok(chain),
-                    other => other.map(|_| false),
-                },
-                other => other.map(|_| false),
+                Ok(OrderStatus::Valid) => self.order.certificate().await,
+                other => other.map(|_| None),
             };
-            let waited = acme.is_done(result, started).await;
-            waited.map_err(|error| acme.order_error(error, true))?;
+            let settled = step.settle(result).await;
+            if let Some(chain) = settled.map_err(|error| acme.order_error(error, true))? {
+                return Ok(chain);
+            }
         }
     }
 }

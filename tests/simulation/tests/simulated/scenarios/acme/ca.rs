@@ -38,6 +38,8 @@ pub(super) enum Behavior {
     Declines,
     /// Handles every request for an order, but replaces every other response with an error.
     LosesResponses,
+    /// Rejects the first requests for every path with this status, and asks for a short pause.
+    Busy(u16),
 }
 
 #[derive(Default)]
@@ -130,10 +132,10 @@ async fn serve(tls: TlsAcceptor, stream: TcpStream, records: Arc<Mutex<Records>>
             .as_str()
             .map_or_else(|| body.to_string(), str::to_owned);
         let order = records.lock().progress.len().saturating_sub(1);
-        let pause = if status == 429 {
-            "Retry-After: 86400\r\n"
-        } else {
-            ""
+        let pause = match (records.lock().behavior, status) {
+            (Behavior::Busy(_), 400..) => "Retry-After: 2\r\n",
+            (_, 429) => "Retry-After: 86400\r\n",
+            _ => "",
         };
         let response = format!(
             "HTTP/1.1 {status} X\r\nReplay-Nonce: n\r\nLocation: {URL}/order/{order}\r\n{pause}Content-Length: {}\r\n\r\n{body}",
@@ -145,10 +147,24 @@ async fn serve(tls: TlsAcceptor, stream: TcpStream, records: Arc<Mutex<Records>>
 }
 
 impl Records {
+    /// Changes the behavior, and forgets the earlier requests.
+    pub(super) fn start_over(&mut self, behavior: Behavior) {
+        self.behavior = behavior;
+        self.requests.clear();
+    }
+
     fn respond(&mut self, path: &str, payload: &Value) -> Result<(u16, Value)> {
         let parts: Vec<_> = path[1..].split('/').collect();
         let number = |position: usize| parts.get(position)?.parse::<usize>().ok();
         let (order, index) = (number(1).unwrap_or(0), number(2).unwrap_or(0));
+        if let Behavior::Busy(status) = self.behavior {
+            let count = self.requests.entry(path.to_owned()).or_default();
+            *count += 1;
+            // The directory and the new order share a time limit.
+            if *count <= if number(1).is_some() { 5 } else { 1 } {
+                return Ok((status, problem("rateLimited", "busy")));
+            }
+        }
         let body = match parts[0] {
             "directory" => json!({
                 "newNonce": format!("{URL}/empty"),

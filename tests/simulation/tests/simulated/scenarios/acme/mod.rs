@@ -353,3 +353,18 @@ fn a_forced_refresh_replaces_every_certificate_however_long_that_takes() -> Resu
         Ok(())
     })
 }
+
+#[test]
+#[ignore = "slow; run tests/run"]
+fn a_busy_ca_ends_no_order_and_loses_no_certificate() -> Result<()> {
+    simulate(|| {
+        let (nodes, ca) = with_certificate()?;
+        for (count, status) in [(2, 503), (3, 429)] {
+            ca.records().start_over(Behavior::Busy(status));
+            nodes[0].cli.ok_line("secret refresh --force --wait site")?;
+            serves(&nodes, &ca, count)?;
+            ensure!(ca.records().orders.len() == count, "an order was repeated");
+        }
+        Ok(())
+    })
+}

@@ -1,0 +1,98 @@
+//! Decides whether an order waits and continues, for every one of its requests.
+
+use std::time::Duration;
+
+use http::StatusCode;
+use instant_acme::Error;
+use tokio::time::{Instant, sleep};
+
+use super::transport::{LastResponse, Transport};
+use crate::FetchError;
+
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(250);
+const MAX_POLL_INTERVAL: Duration = Duration::from_secs(4);
+/// Some CAs ask for a day between polls, even if they finish within seconds.
+const MAX_REQUESTED_INTERVAL: Duration = Duration::from_secs(60);
+
+/// What giving up would lose.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Stake {
+    /// The CA hasn't accepted the order. Repeating the request could create another one.
+    Nothing,
+    /// The order and its validations.
+    Order,
+    /// A certificate that counts toward the CA's limits.
+    Certificate,
+}
+
+/// One step of an order, and its time limit.
+pub(super) struct Step<'a> {
+    transport: &'a Transport,
+    stake: Stake,
+    started: Instant,
+    limit: Duration,
+}
+
+impl<'a> Step<'a> {
+    pub(super) fn new(transport: &'a Transport, stake: Stake, limit: Duration) -> Step<'a> {
+        Step {
+            transport,
+            stake,
+            started: Instant::now(),
+            limit,
+        }
+    }
+
+    /// Returns the step's result if it has one. Otherwise, waits until the step should be repeated.
+    pub(super) async fn settle<T>(
+        &self,
+        result: Result<Option<T>, Error>,
+    ) -> Result<Option<T>, Error> {
+        let pause = match result {
+            Ok(Some(value)) => return Ok(Some(value)),
+            Ok(None) => self.interval(),
+            Err(error) => self.retry_delay(&error, self.stake).ok_or(error)?,
+        };
+        sleep(pause).await;
+        Ok(None)
+    }
+
+    /// Returns how long to wait after the last request failed, or `None` to give up.
+    pub(super) fn retry_delay(&self, error: &Error, stake: Stake) -> Option<Duration> {
+        let (last, elapsed) = (self.transport.last_response(), self.started.elapsed());
+        let delay = match (last.retry_after, stake) {
+            _ if !is_temporary(error, last) => None,
+            // The delay doubles, so that a CA sees only a few requests for a new order.
+            (Some(delay), Stake::Nothing) => Some(delay.max(elapsed)),
+            (None, Stake::Nothing) => None,
+            (Some(delay), Stake::Certificate) if elapsed + delay >= self.limit => {
+                return Some(self.interval());
+            }
+            (Some(delay), _) => Some(delay),
+            (None, _) => return Some(self.interval()),
+        };
+        let delay = delay?.max(MIN_POLL_INTERVAL);
+        (elapsed + delay < self.limit || stake == Stake::Certificate).then_some(delay)
+    }
+
+    fn interval(&self) -> Duration {
+        let requested = self.transport.last_response().retry_after;
+        let usual = MAX_POLL_INTERVAL.min(self.started.elapsed() / 4);
+        (requested.unwrap_or(usual)).clamp(MIN_POLL_INTERVAL, MAX_REQUESTED_INTERVAL)
+    }
+}
+
+/// A CA may shed load, and a lagging replica may not know a new order yet.
+fn is_temporary(error: &Error, last: LastResponse) -> bool {
+    match error {
+        Error::Api(problem) => {
+            problem.r#type.as_deref() == Some("urn:ietf:params:acme:error:badNonce")
+                || last.status.is_server_error()
+                || [StatusCode::NOT_FOUND, StatusCode::TOO_MANY_REQUESTS].contains(&last.status)
+        }
+        Error::Other(other) => other
+            .downcast_ref()
+            .is_some_and(|own: &FetchError| own.is_unavailable),
+        _ => false,
+    }
+}
