@@ -50,6 +50,8 @@ pub struct AcmeSource {
     /// The program that publishes DNS challenges. If empty, the source uses HTTP challenges.
     pub dns_program: String,
     pub dns_wait_secs: u64,
+    /// The maximum number of certificates for the same names in a week.
+    pub weekly_limit: u32,
     /// The account's URL.
     pub account: String,
     /// The response to an HTTP challenge is its token, a period, and this text.
@@ -76,6 +78,9 @@ pub struct AcmeRequest {
     pub dns_program: Option<String>,
     /// How long to wait for new DNS records. The default is 60.
     pub dns_wait_secs: Option<u64>,
+    /// The maximum number of certificates for the same names in a week. The default is 4.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub weekly_limit: Option<u32>,
     /// Generates the key for the next account, without using it yet.
     pub stage_key: bool,
     /// Registers a new account, and deactivates the previous one.

@@ -276,6 +276,7 @@ fn source(to: &mut Settings, source: &SecretSource) {
         to.each("thumbprint", account).each("next-thumbprint", next);
         to.set("dns-program", &acme.dns_program)
             .set("dns-wait-secs", acme.dns_wait_secs);
+        to.each("weekly-limit", Some(acme.weekly_limit).filter(|it| *it > 0));
         to.set("eab-id", &acme.eab_id)
             .each("ca-cert", digest(acme.ca_cert.as_bytes()));
     }

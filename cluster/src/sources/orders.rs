@@ -9,7 +9,8 @@ use super::CertificateRequest;
 use crate::{
     REVOCATION_LEVEL, Refusal, State,
     objects::{
-        AcmeCertificate, CertificateOrder, RecordOrder, certificate_order::Stage, command::Op,
+        AcmeCertificate, AcmeSource, CertificateOrder, RecordOrder, certificate_order::Stage,
+        command::Op,
     },
 };
 
@@ -30,7 +31,7 @@ const RETRY_SECS: [i64; 7] = [
 /// Let's Encrypt allows 5 failed validations per name. An order stops at its first failure.
 const MAX_FAILURES_PER_HOUR: usize = 4;
 /// Let's Encrypt allows 5 certificates for the same names.
-const MAX_CERTIFICATES_PER_WEEK: usize = 4;
+const DEFAULT_WEEKLY_LIMIT: u32 = 4;
 /// Reserves two of the four weekly certificates in case a CA always suggests immediate renewal.
 const MAX_SUGGESTED_PER_WEEK: usize = 2;
 /// Let's Encrypt allows 300 orders per account.
@@ -62,8 +63,8 @@ pub enum OrderLimit {
     #[error("to stay below the CA's limit on failed validations, new orders are blocked until")]
     Failures,
     #[error(
-        "to stay below the CA's limit on certificates for the same names, new orders are blocked \
-         until"
+        "to stay below the CA's limit on certificates for the same names, which the source's \
+         --weekly-limit sets, new orders are blocked until"
     )]
     Certificates,
     #[error(
@@ -84,6 +85,16 @@ pub struct OrderDelay {
     pub limit: OrderLimit,
     /// Why the previous order for these names failed, if it did.
     pub failure: Option<String>,
+}
+
+impl AcmeSource {
+    /// Returns the maximum number of certificates for the same names in a week.
+    pub fn certificates_per_week(&self) -> u32 {
+        match self.weekly_limit {
+            0 => DEFAULT_WEEKLY_LIMIT,
+            limit => limit,
+        }
+    }
 }
 
 impl CertificateOrder {
@@ -162,12 +173,15 @@ impl State {
                 failed.map(|order| order.updated_at + HOUR),
             )
         });
+        let settings = self.source(source).and_then(|it| it.acme.as_deref());
+        let weekly_limit = settings.map_or(DEFAULT_WEEKLY_LIMIT, AcmeSource::certificates_per_week);
         let (max_certificates, certificates) = match purpose {
-            OrderPurpose::Suggested | OrderPurpose::SuggestedAndRequested => {
-                (MAX_SUGGESTED_PER_WEEK, OrderLimit::Suggestions)
-            }
+            OrderPurpose::Suggested | OrderPurpose::SuggestedAndRequested => (
+                MAX_SUGGESTED_PER_WEEK.min(weekly_limit as usize),
+                OrderLimit::Suggestions,
+            ),
             OrderPurpose::Needed | OrderPurpose::Requested => {
-                (MAX_CERTIFICATES_PER_WEEK, OrderLimit::Certificates)
+                (weekly_limit as usize, OrderLimit::Certificates)
             }
         };
         let issued = same.filter(|order| order.stage() != Stage::Validating);

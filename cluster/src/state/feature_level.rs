@@ -225,6 +225,11 @@ impl Op {
             Op::SetIdentityAuthority(_) | Op::RenewIdentities(_) | Op::NoteIdentities(_) => {
                 (IDENTITY_LEVEL, "a service identity")
             }
+            Op::SetSource(op)
+                if (op.source.iter().flat_map(|it| &it.acme)).any(|it| it.weekly_limit > 0) =>
+            {
+                (RELEASE_0_5_LEVEL, "changing the weekly limit")
+            }
             Op::SetSource(op) if op.source.iter().any(|source| source.acme.is_some()) => {
                 (REVOCATION_LEVEL, "an ACME source")
             }

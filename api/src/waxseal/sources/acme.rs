@@ -117,6 +117,13 @@ fn change_settings(
             "add --dns-program",
         );
     }
+    if request.weekly_limit == Some(0) {
+        return invalid(
+            "a weekly limit of 0 would block every order",
+            "use 1 or more",
+        );
+    }
+    acme.weekly_limit = request.weekly_limit.unwrap_or(acme.weekly_limit);
     acme.dns_wait_secs = request.dns_wait_secs.unwrap_or(acme.dns_wait_secs);
     Ok(())
 }
@@ -167,6 +174,7 @@ pub(super) fn describe(acme: &AcmeSource) -> json::AcmeSource {
         eab_id: acme.eab_id.clone(),
         dns_program: acme.dns_program.clone(),
         dns_wait_secs: acme.dns_wait_secs,
+        weekly_limit: acme.certificates_per_week(),
         account: account.url.clone(),
         thumbprint: account.thumbprint.clone(),
         next_thumbprint: next.map(|next| next.thumbprint.clone()).unwrap_or_default(),

@@ -17,7 +17,14 @@ use crate::{
 };
 
 /// IDs of the flags in [`AcmeFlags`].
-pub(super) const FLAGS: [&str; 5] = ["email", "eab_id", "eab_key_file", "dns_program", "dns_wait"];
+pub(super) const FLAGS: [&str; 6] = [
+    "email",
+    "eab_id",
+    "eab_key_file",
+    "dns_program",
+    "dns_wait",
+    "weekly_limit",
+];
 
 #[derive(Debug, Default, PartialEq, Eq, clap::Args)]
 pub(super) struct AcmeFlags {
@@ -36,6 +43,10 @@ pub(super) struct AcmeFlags {
     /// How long new DNS records take to reach all of the zone's servers [default: 60s]
     #[arg(long, value_name = "DURATION", value_parser = whole_seconds)]
     dns_wait: Option<u64>,
+    /// Maximum number of certificates for the same names in a week; raise it only for a CA that
+    /// allows more, such as a private one [default: 4]
+    #[arg(long, value_name = "COUNT")]
+    weekly_limit: Option<u32>,
 }
 
 impl AcmeFlags {
@@ -53,6 +64,7 @@ impl AcmeFlags {
             eab_key: key.transpose()?.map(Concealed),
             dns_program: self.dns_program,
             dns_wait_secs: self.dns_wait,
+            weekly_limit: self.weekly_limit,
             ..AcmeRequest::default()
         }))
     }
@@ -115,6 +127,7 @@ pub(super) fn describe(pairs: &mut Pairs, acme: &AcmeSource) {
         .add("Directory", &acme.directory)
         .add("CA certificates", trust)
         .add("Challenge", challenge)
+        .add("Weekly limit", acme.weekly_limit.to_string())
         .add("Account", &acme.account)
         .add("Email", &acme.email)
         .add("External account", &acme.eab_id)

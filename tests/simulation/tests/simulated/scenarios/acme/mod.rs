@@ -368,3 +368,23 @@ fn a_busy_ca_ends_no_order_and_loses_no_certificate() -> Result<()> {
         Ok(())
     })
 }
+
+#[test]
+#[ignore = "slow; run tests/run"]
+fn the_weekly_limit_can_be_raised_for_a_private_ca() -> Result<()> {
+    simulate(|| {
+        let (nodes, ca) = with_certificate()?;
+        let (cli, renew) = (&nodes[0].cli, "secret refresh --force --wait site");
+        (0..3).try_for_each(|_| cli.ok_line(renew).map(drop))?;
+        fails(&nodes[0], renew, "--weekly-limit")?;
+        fails(
+            &nodes[0],
+            "source update public --weekly-limit 0",
+            "1 or more",
+        )?;
+        cli.ok_line("source update public --weekly-limit 5")?;
+        cli.ok_line(renew)?;
+        serves(&nodes, &ca, 5)?;
+        fails(&nodes[0], renew, "--weekly-limit")
+    })
+}
