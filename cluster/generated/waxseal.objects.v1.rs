@@ -2714,11 +2714,10 @@ pub struct PastIssuer {
     /// True once its certificates are no longer accepted, because all nodes have newer ones.
     #[prost(bool, tag = "3")]
     pub closed: bool,
-    /// True if the issuer's key is compromised. `closed` is then set without waiting for offline
-    /// nodes, and no later than closes_at. Until then, only the issuer's recorded certificates are
-    /// accepted.
+    /// True if the issuer's key is compromised. Only its recorded certificates are then accepted.
     #[prost(bool, tag = "4")]
     pub compromised: bool,
+    /// The change's deadline, or the time at which an announced root must be withdrawn if that's sooner.
     #[prost(message, optional, tag = "5")]
     pub closes_at: ::core::option::Option<::prost_types::Timestamp>,
     /// True if this was the new root of an aborted rotation. The current root has cross-signed it, so
@@ -2735,6 +2734,11 @@ pub struct PastIssuer {
     /// True if `root` wasn't cross-signed, so that nodes trust it until `closed` is set.
     #[prost(bool, tag = "9")]
     pub is_announced: bool,
+    /// The same as in RootRotation. These require feature level 18.
+    #[prost(enumeration = "Laggards", tag = "10")]
+    pub laggards: i32,
+    #[prost(uint32, tag = "11")]
+    pub pace: u32,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 #[prost(skip_debug)]
@@ -2899,6 +2903,9 @@ pub struct Cluster {
     /// Applies to every node whose own policy isn't stricter. Requires feature level 17.
     #[prost(enumeration = "NativePolicy", tag = "371")]
     pub native_limit: i32,
+    /// SHA-256 of a compromised signing key (SPKI) whose rotation was canceled. Requires feature level 18.
+    #[prost(bytes = "vec", tag = "380")]
+    pub leaked_signer: ::prost::alloc::vec::Vec<u8>,
 }
 /// Which keys must be replaced, and which backups are out of date.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -4264,6 +4271,10 @@ pub struct AcmeSource {
     /// A key that is staged but isn't registered yet, so it has no URL.
     #[prost(message, optional, tag = "8")]
     pub next_account: ::core::option::Option<AcmeAccount>,
+    /// The maximum number of certificates for the same names in a week, or 0 for the default. Requires
+    /// feature level 18.
+    #[prost(uint32, tag = "9")]
+    pub weekly_limit: u32,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 #[prost(skip_debug)]
