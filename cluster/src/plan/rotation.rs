@@ -171,7 +171,7 @@ mod tests {
     use crate::{
         objects::{
             Certificate, CreateNode, IssuanceStatus, NodeDescription, NodeStatus, NodeTlsInfo,
-            command::Op,
+            RootRotation, command::Op,
         },
         testing::{at, bootstrapped, certificate, node, run},
     };

@@ -10,7 +10,7 @@ use time::Duration;
 use waxseal_ca::{
     BundleDigest, CertificateExpiry, Csr, JoinToken, JoinTokens, LiveTls, NodeKey, NodeProfile,
     Purpose, Role, RootAuthority, Serial, chain_from_pem,
-    rotation::{self, Action, Progress},
+    rotation::{self, Action},
     test_util::ManualClock,
     verify_chain,
 };

@@ -535,3 +535,79 @@ fn an_intermediate_signs_and_others_below_its_root_make_no_members() -> Result<(
         Ok(())
     })
 }
+
+#[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
+fn the_hints_lead_from_a_theft_to_a_clean_doctor_with_an_external_ca() -> Result<()> {
+    scenario("external-theft", |scene| {
+        let start = |name: &str, callers: &str| {
+            let directory = scene.dir().join(name);
+            root(&directory, &format!("/CN={name}"))?;
+            let mut cfssl = Cfssl::new(&directory)?;
+            cfssl.also_serves(callers)?;
+            cfssl.start()?;
+            let url = cfssl.option().replace("protocol=cfssl,url=", "");
+            let flags = format!(
+                "--cert {}/root.pem --external-ca-url {url}",
+                directory.display()
+            );
+            anyhow::Ok((cfssl, flags))
+        };
+        let manager = scene.waxseal("manager")?;
+        manager.init(&[])?;
+        let (mut first, flags) = start("first", &manager.docker.ok(&["swarm", "ca"])?)?;
+        manager.cli.ok_line(&format!("ca rotate {flags}"))?;
+        let (mut stolen, mut worker) = (scene.waxseal("stolen")?, scene.waxseal("worker")?);
+        stolen.join(&waxseal_tests::manager_token(&manager)?, &manager.remote())?;
+        worker.join(&manager.worker_token()?, &manager.remote())?;
+        are_ready(&manager, 3)?;
+        worker.stop()?;
+        let id = waxseal_tests::node_id(&stolen.engine)?;
+        eventually("the manager is removed", LIMIT, || {
+            manager.cli.ok(&["node", "demote", &id])?;
+            manager.cli.ok(&["node", "rm", "--force", &id])
+        })?;
+        stolen.kill()?;
+        let advises = |code: &str, step: &str| {
+            eventually(format!("doctor advises {step}"), LIMIT, || {
+                let found = manager.finds(code)?.to_string();
+                ensure!(found.contains(step), "{found}");
+                Ok(())
+            })
+        };
+        advises("keys_exposed", "swarm rotate-keys --compromised")?;
+        manager.cli.ok_line("swarm rotate-keys --compromised")?;
+        advises("keys_exposed", "--external-ca-url URL")?;
+
+        // If the CA can't cross-sign, the hint adds a flag instead of replacing the command.
+        let config = CONFIG.replace(r#""CA""#, r#""other""#);
+        fs::write(first.directory.join("config.json"), config)?;
+        first.stop()?;
+        first.start()?;
+        let error = manager.cli.fails(&["ca", "rotate", "--compromised"])?;
+        ensure!(error.contains("add --generate"), "{error}");
+
+        let (_second, flags) = start("second", &manager.docker.ok(&["swarm", "ca"])?)?;
+        let line = format!("ca rotate --compromised {flags} --deadline 1s");
+        manager.cli.ok_line(&line)?;
+        manager.clears("keys_exposed")?;
+        advises("node_down", "node rejoin --token-file")?;
+        worker.up()?;
+        let (token, address) = (manager.worker_token()?, manager.remote());
+        let line = format!("node rejoin --detach --token {token} {address}");
+        let asked = worker.cli.ok_line(&line)?;
+        let approval = asked.split('`').nth(1).context(asked.clone())?;
+        manager.cli.ok_line(&approval.replace("waxseal ", ""))?;
+        are_ready(&manager, 2)?;
+        eventually("doctor is clean", LIMIT, || {
+            let said = manager.cli.ok_line("doctor --format json")?;
+            let diagnosis: serde_json::Value = serde_json::from_str(&said)?;
+            let findings = diagnosis["findings"].as_array().context("no findings")?;
+            ensure!(
+                findings.iter().all(|it| it["severity"] == "notice"),
+                "{said}"
+            );
+            Ok(())
+        })
+    })
+}

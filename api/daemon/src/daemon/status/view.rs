@@ -70,7 +70,7 @@ impl View {
 
     /// Returns true if this is a worker that can't agree with its managers on whom to trust.
     pub(crate) fn needs_rejoin(&self) -> bool {
-        let needs_rejoin = |status: &AgentStatus| match status.session {
+        let needs_rejoin = |status: &waxseal_agent::AgentStatus| match status.session {
             SessionStatus::Registered { .. } => false,
             SessionStatus::Failing { is_ahead: true, .. } => true,
             _ => status.renewal.error.is_some() && status.renewal.needs_token,

@@ -2,6 +2,7 @@
 
 mod absence;
 mod announced;
+mod endings;
 mod expired;
 mod lifetime;
 mod rejections;
