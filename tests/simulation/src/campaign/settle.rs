@@ -174,7 +174,9 @@ impl Cluster {
                 member.node.restart()?;
             }
             // A join that continues in the background fails if its only manager is gone.
-            LocalNodeState::Error if has_lost_host && member.role.is_none() => {
+            LocalNodeState::Error
+                if has_lost_host && member.role.is_none() && member.id().is_empty() =>
+            {
                 say(format_args!("  the join of {name} has failed"));
                 member.node.cli.ok_line("swarm leave --force")?;
             }
