@@ -22,7 +22,10 @@ fn find_in(data_root: &Path, expected: &str, mounted: &str) -> Option<PathBuf> {
         .filter(|point| point.is_absolute() && is_missing(point))
         .map(|point| resolve(&point))
         // A chroot's table doesn't list its root directory.
-        .find(|point| point.parent().is_some() && data_root.starts_with(point) && is_missing(point))
+        .filter(|point| point.parent().is_some() && data_root.starts_with(point))
+        .find(|point| {
+            !mount_points(mounted).any(|it| it.starts_with(point) && data_root.starts_with(it))
+        })
 }
 
 /// Parses a table in the format of fstab(5).
@@ -41,12 +44,13 @@ mod tests {
         let expected = "UUID=1 / ext4 defaults 0 1\n\n  #/dev/sdb /old ext4 defaults\n\
             /dev/sdc\t/disks/\text4 nofail\n/dev/sdd /disks/my\\040disk xfs nofail\n\
             /dev/sde /data xfs nofail\n/swap none swap sw\n";
-        let mounted = "/dev/sdc /disks ext4 rw 0 0\n";
+        let mounted = "/dev/sdc /disks ext4 rw 0 0\n/dev/sdf /data/volume ext4 rw 0 0\n";
         for (data_root, missing) in [
             ("/data", Some("/data")),
             ("/data/waxseal", Some("/data")),
             ("/disks/my disk/waxseal", Some("/disks/my disk")),
             ("/disks/waxseal", None),
+            ("/data/volume/waxseal", None),
             ("/database", None),
             ("/old/waxseal", None),
         ] {
