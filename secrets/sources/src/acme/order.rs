@@ -15,7 +15,7 @@ use super::{
     Account, Acme, DnsProgram, certificate_id,
     challenges::Challenges,
     explain, failure, reason,
-    retry::{Stake, Step},
+    retry::{Stake, Step, is_temporary},
 };
 use crate::FetchError;
 
@@ -23,7 +23,7 @@ use crate::FetchError;
 const STEP_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 /// Time limit for a busy CA to accept a new order.
 const START_TIMEOUT: Duration = Duration::from_secs(2 * 60);
-/// Maximum number of certificate requests that have no effect, unless the CA asks for a retry.
+/// Maximum number of certificate requests that have no effect, not counting temporary errors.
 const MAX_FINALIZATIONS: usize = 3;
 /// With a larger difference, the leader would reject the certificate or renew it at the wrong time.
 const MAX_CLOCK_SKEW: time::Duration = time::Duration::HOUR;
@@ -141,7 +141,11 @@ impl Acme {
             // The CA may not support `replaces`, or may reject it after a lost order or a new
             // account.
             match account.new_order(&NewOrder::new(&names).replaces(id)).await {
-                Err(error) if self.is_busy() => return Err(error),
+                Err(error)
+                    if is_temporary(&error, self.0.last_response()) && !self.is_unknown() =>
+                {
+                    return Err(error);
+                }
                 Err(_) => {}
                 order => return order,
             }
@@ -156,9 +160,9 @@ impl Acme {
         }
     }
 
-    fn is_busy(&self) -> bool {
-        let status = self.0.last_response().status;
-        status == StatusCode::TOO_MANY_REQUESTS || status == StatusCode::SERVICE_UNAVAILABLE
+    /// A CA may respond like this if it doesn't know the certificate that an order replaces.
+    fn is_unknown(&self) -> bool {
+        self.0.last_response().status == StatusCode::NOT_FOUND
     }
 
     fn order_error(&self, error: Error, may_be_issued: bool) -> OrderError {
@@ -221,8 +225,8 @@ impl ValidatedOrder<'_> {
                     let delay = step.retry_delay(&error, Stake::Order);
                     let error = acme.order_error(error, false);
                     attempts_left = match (error.retry_after, delay) {
-                        (None, _) => attempts_left - 1,
-                        (Some(_), Some(_)) => attempts_left,
+                        (_, Some(_)) => attempts_left,
+                        (None, None) => attempts_left - 1,
                         (Some(_), None) => 0,
                     };
                     rejection = Some(error);

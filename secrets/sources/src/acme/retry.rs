@@ -60,30 +60,37 @@ impl<'a> Step<'a> {
     /// Returns how long to wait after the last request failed, or `None` to give up.
     pub(super) fn retry_delay(&self, error: &Error, stake: Stake) -> Option<Duration> {
         let (last, elapsed) = (self.transport.last_response(), self.started.elapsed());
-        let delay = match (last.retry_after, stake) {
-            _ if !is_temporary(error, last) => None,
-            // The delay doubles, so that a CA sees only a few requests for a new order.
-            (Some(delay), Stake::Nothing) => Some(delay.max(elapsed)),
-            (None, Stake::Nothing) => None,
-            (Some(delay), Stake::Certificate) if elapsed + delay >= self.limit => {
-                return Some(self.interval());
+        let fits = |delay: &Duration| elapsed + *delay < self.limit;
+        let requested = last
+            .retry_after
+            .map(|delay| delay.max(self.usual_interval()));
+        match stake {
+            // Not even a response that makes no sense is a reason to lose a certificate.
+            Stake::Certificate if !matches!(error, Error::Api(_)) || is_temporary(error, last) => {
+                Some(requested.filter(fits).unwrap_or(self.interval()))
             }
-            (Some(delay), _) => Some(delay),
-            (None, _) => return Some(self.interval()),
-        };
-        let delay = delay?.max(MIN_POLL_INTERVAL);
-        (elapsed + delay < self.limit || stake == Stake::Certificate).then_some(delay)
+            _ if !is_temporary(error, last) => None,
+            // The CA must have said that it's busy. The delay doubles, to keep the requests few.
+            Stake::Nothing => (requested
+                .or((last.status == StatusCode::TOO_MANY_REQUESTS).then_some(MAX_POLL_INTERVAL)))
+            .map(|delay| delay.max(elapsed))
+            .filter(fits),
+            _ => Some(requested.unwrap_or(self.usual_interval())).filter(fits),
+        }
+    }
+
+    fn usual_interval(&self) -> Duration {
+        (self.started.elapsed() / 4).clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL)
     }
 
     fn interval(&self) -> Duration {
         let requested = self.transport.last_response().retry_after;
-        let usual = MAX_POLL_INTERVAL.min(self.started.elapsed() / 4);
-        (requested.unwrap_or(usual)).clamp(MIN_POLL_INTERVAL, MAX_REQUESTED_INTERVAL)
+        (requested.unwrap_or_default()).clamp(self.usual_interval(), MAX_REQUESTED_INTERVAL)
     }
 }
 
 /// A CA may shed load, and a lagging replica may not know a new order yet.
-fn is_temporary(error: &Error, last: LastResponse) -> bool {
+pub(super) fn is_temporary(error: &Error, last: LastResponse) -> bool {
     match error {
         Error::Api(problem) => {
             problem.r#type.as_deref() == Some("urn:ietf:params:acme:error:badNonce")
