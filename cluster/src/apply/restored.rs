@@ -22,6 +22,7 @@ use crate::{
     reported_feature_level,
     state::{State, meta::Stamp},
     trust::{
+        ca_change::is_signer_leaked,
         change_policy::{RotationOptions, clear_deadline},
         history,
         root::{pin_join_tokens, replace_unusable_root, start_rotation},
@@ -269,8 +270,8 @@ fn restore_root(cluster: &mut Cluster, root: RestoredRoot, now: Timestamp) {
     if let Some(running) = cluster.rotation() {
         options.laggards = running.laggards();
         options.pace = running.pace;
-        options.compromised = running.compromised;
     }
+    options.compromised = is_signer_leaked(cluster);
     match root {
         RestoredRoot::Kept => {}
         RestoredRoot::Rotated(new) => start_rotation(cluster, &new, options, now),
@@ -280,12 +281,11 @@ fn restore_root(cluster: &mut Cluster, root: RestoredRoot, now: Timestamp) {
 
 /// Returns true if the cluster has a trust history whose key isn't known to have leaked.
 fn has_safe_history(cluster: &Cluster) -> bool {
-    let rotation = cluster.rotation();
     cluster
         .trust_history
         .as_ref()
         .is_some_and(|history| !history.key.is_empty())
-        && rotation.is_none_or(|rotation| !rotation.compromised)
+        && !is_signer_leaked(cluster)
         && cluster
             .past_issuers
             .iter()

@@ -78,7 +78,9 @@ fn setting_changes(old: &Cluster, new: &Cluster) -> [Option<String>; 7] {
     let (old_rotation, new_rotation) = (old.rotation(), new.rotation());
     let is_aborted =
         old_rotation.is_some_and(|old| new_rotation.is_none_or(|new| new.ca_cert != old.ca_cert));
-    let had_deadline = old_rotation.is_some_and(|rotation| rotation.deadline.is_some());
+    let [had_deadline, has_deadline] = [old, new].map(|cluster| {
+        crate::trust::change_policy::running(cluster).map(|it| it.options.deadline.is_some())
+    });
     let has_new_target =
         new_rotation.is_some_and(|new| old_rotation.is_none_or(|old| new.ca_cert != old.ca_cert));
     let (old_cas, new_cas) = (external_ca_urls(old), external_ca_urls(new));
@@ -101,9 +103,8 @@ fn setting_changes(old: &Cluster, new: &Cluster) -> [Option<String>; 7] {
              own root, start again with `waxseal ca rotate`"
                 .to_owned()
         }),
-        (had_deadline && new_rotation.is_some()).then(|| {
-            "the root rotation no longer has a deadline, so that workers have time to rejoin"
-                .to_owned()
+        (had_deadline == Some(true) && has_deadline == Some(false)).then(|| {
+            "the rotation no longer has a deadline, so that workers have time to rejoin".to_owned()
         }),
         listing(
             "these external CAs were removed from the settings",

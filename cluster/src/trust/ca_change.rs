@@ -9,14 +9,14 @@ use waxseal_ca::{
 };
 
 use super::{
-    change_policy::{self, Request, RotationOptions, open_issuers},
+    change_policy::{self, Request, RotationOptions, default_deadline, open_issuers},
     expiry::node_cas,
     history::{compromised_in_the_past, compromised_issuers},
     root::{
         TokenSecrets, abort_rotation, change_issuer, mark_issuers_compromised, replace_root,
         start_rotation,
     },
-    signing_ca::{SigningCa, lists_root},
+    signing_ca::{SigningCa, lists_root, signing_certificate},
 };
 use crate::{
     ISSUERS_LEVEL, RELEASE_0_5_LEVEL, REVOCATION_LEVEL, ROOTS_LEVEL, ROTATION_LEVEL, Refusal,
@@ -144,15 +144,36 @@ fn remember_leak(old: &Cluster, new: &mut Cluster) {
     }
 }
 
-/// Cancels the root rotation. Its deadline is dropped, unless it also applies to a leaked issuer.
+/// Cancels the root rotation.
 pub fn cancel(cluster: &Cluster, now: OffsetDateTime) -> Cluster {
     let mut new = cluster.clone();
     abort_rotation(&mut new, timestamp(now));
     remember_leak(cluster, &mut new);
-    let has_leak = open_issuers(&new).any(|past| past.compromised);
-    let kept = change_policy::running(cluster).filter(|_| has_leak);
-    change_policy::store(&mut new, kept.map(|it| it.options).unwrap_or_default());
+    let options = inherited_options(cluster, &new, now);
+    change_policy::store(&mut new, options);
     new
+}
+
+fn keeps_signer(old: &Cluster, new: &Cluster) -> bool {
+    new.rotation().is_none() && signer_key(new) == signer_key(old)
+}
+
+/// Returns the options that `new` takes over from the change that was in progress in `old`.
+fn inherited_options(old: &Cluster, new: &Cluster, now: OffsetDateTime) -> RotationOptions {
+    // A canceled rotation loses its options, unless they also apply to a leaked issuer.
+    let is_canceled = old.rotation().is_some()
+        && keeps_signer(old, new)
+        && !open_issuers(new).any(|past| past.compromised);
+    let running = change_policy::running(old).filter(|_| !is_canceled);
+    let mut options = running.map(|it| it.options).unwrap_or_default();
+    // A deadline that has passed would give the nodes no time to follow another CA.
+    let has_passed = options
+        .deadline
+        .is_some_and(|at| at.seconds <= now.unix_timestamp());
+    if has_passed && signing_certificate(old) != signing_certificate(new) {
+        options.deadline = Some(default_deadline(now));
+    }
+    options
 }
 
 /// Checks that a new CA's chain has no leaked key. If `has_leaked` is true, the current signing key
@@ -270,17 +291,16 @@ impl Context<'_> {
         let known = Vec::from_iter(compromised_issuers(old));
         let is_new_leak = old.rotation().is_none_or(|it| !it.compromised)
             && compromised_issuers(&new).any(|key| !known.contains(&key));
-        let current = change_policy::running(old).map(|it| it.options);
-        let options = request.carry_over(current.unwrap_or_default(), is_new_leak, self.now);
+        let current = inherited_options(old, &new, self.now);
+        let options = request.carry_over(current, is_new_leak, self.now);
         change_policy::store(&mut new, options);
-        match change_policy::running(&new).map(|it| it.options) {
-            None if request.compromised && !is_new_leak && !is_signer_leaked(old) => {
-                Err(Refusal::precondition(
-                    "--compromised has no effect, because this CA's key already signs, and no \
-                     previous key is still accepted",
-                )
-                .hint("if that key has leaked, run the command again with a CA that has a new key"))
-            }
+        let stored = change_policy::running(&new).map(|it| it.options);
+        let keeps_leak = keeps_signer(old, &new) && (stored.is_none() || is_signer_leaked(old));
+        match stored {
+            _ if request.compromised && keeps_leak => Err(Refusal::precondition(
+                "--compromised has no effect, because the same key would keep signing",
+            )
+            .hint("if that key has leaked, run the command again with a CA that has a new key")),
             None if request.has_options() => Err(Refusal::precondition(
                 "--deadline, --laggards, and --pace have no effect, because this change doesn't \
                  wait for any nodes",

@@ -748,6 +748,8 @@ fn a_leak_is_remembered_after_its_rotation_is_canceled() {
     assert_eq!(options, RotationOptions::default());
     world.settle();
     assert!(is_signer_leaked(&world.cluster()));
+    let again = world.plan(kind, &root.authority(), request(true));
+    assert!(again.unwrap().outcome.is_err());
     world.start(kind, Ca::new("third", None).authority(), request(false));
     let options = change_policy::running(&world.cluster()).unwrap().options;
     assert!(options.compromised && options.deadline.is_some());
@@ -780,4 +782,30 @@ fn an_option_that_would_have_no_effect_is_rejected() {
     world.start(kind, next, request(true));
     let past = &world.cluster().past_issuers[0];
     assert!(past.closes_at.is_some() && past.laggards() == Laggards::Wait);
+}
+
+#[test]
+fn options_are_not_inherited_where_they_would_cut_off_nodes_unexpectedly() {
+    let (root, kind) = (Ca::new("root", None), Kind::OwnRoot);
+    let options = |world: &World| change_policy::running(&world.cluster()).unwrap().options;
+    let overdue = Request {
+        deadline: Some(timestamp(NOW - Duration::DAY)),
+        laggards: Some(Laggards::Evict),
+        ..Request::default()
+    };
+    let mut world = World::new(kind, root.authority(), 1);
+    world.start(kind, Ca::new("second", None).authority(), overdue);
+    // A node that is reconnecting to a new leader isn't late yet.
+    world.edit(2, |node| {
+        node.status.as_mut().unwrap().set_state(NodeState::Unknown);
+        node.state_since = Some(timestamp(NOW));
+    });
+    assert_eq!(ending(&mut world, NOW), []);
+    assert_eq!(ending(&mut world, NOW + Duration::MINUTE).len(), 1);
+    let third = Ca::new("third", None).authority();
+    command(&mut world, Some((kind, third)), request(false));
+    assert_eq!(options(&world).deadline, Some(default_deadline(NOW)));
+    // Passing the current root cancels the rotation.
+    command(&mut world, Some((kind, root.authority())), request(false));
+    assert_eq!(options(&world), RotationOptions::default());
 }

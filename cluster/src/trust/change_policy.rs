@@ -86,6 +86,11 @@ pub fn open_issuers(cluster: &Cluster) -> impl DoubleEndedIterator<Item = &PastI
     cluster.past_issuers.iter().filter(|past| !past.closed)
 }
 
+/// Returns the deadline that applies if the operator didn't set one.
+pub(super) fn default_deadline(now: OffsetDateTime) -> Timestamp {
+    timestamp(now + DEFAULT_DEADLINE)
+}
+
 impl Request {
     /// Returns true if the request has an option that matters only while nodes renew.
     pub(super) fn has_options(&self) -> bool {
@@ -100,7 +105,7 @@ impl Request {
         is_new_leak: bool,
         now: OffsetDateTime,
     ) -> RotationOptions {
-        let default = timestamp(now + DEFAULT_DEADLINE);
+        let default = default_deadline(now);
         let is_sooner = (current.deadline).is_none_or(|old| default.seconds < old.seconds);
         // A restore clears the deadline, and keeps the other options.
         let needs_deadline = self.laggards.is_some()

@@ -5,6 +5,7 @@ mod plan;
 use std::{path::PathBuf, time::Duration};
 
 use clap::{ArgGroup, Subcommand, ValueEnum};
+use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 use waxseal_api_types::{
     Concealed,
     ca::{
@@ -29,6 +30,8 @@ const ROUTE: &str = "/waxseal/v1/ca";
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Longer than a node's longest delay between attempts to rejoin.
 const RENEWAL_TIMEOUT: Duration = Duration::from_secs(90);
+/// How long `rotate-keys --compromised` waits for offline nodes.
+const LEAK_DEADLINE_SECS: u64 = 10 * 60;
 const FOLLOW: &str = "the rotation continues; run `waxseal ca status` to see its progress";
 const BAR_WIDTH: usize = 32;
 
@@ -300,10 +303,19 @@ pub(crate) async fn replace_root(
     compromised: bool,
 ) -> Result<(), Failure> {
     let status = client.root_status().await?;
-    if is_due || (compromised && status.rotating && !status.compromised) {
+    // Override the options of a rotation in progress if they contradict this command's preview.
+    let deadline = status.deadline.as_deref();
+    let deadline = deadline.and_then(|text| OffsetDateTime::parse(text, &Rfc3339).ok());
+    let limit = OffsetDateTime::now_utc() + Duration::from_secs(LEAK_DEADLINE_SECS);
+    let hurries = compromised && status.rotating && deadline.is_none_or(|at| at > limit);
+    let waits = !compromised && !status.compromised && deadline.is_some();
+    if is_due || hurries || (compromised && status.rotating && !status.compromised) {
         let body = RotateRequest {
             running: !is_due,
             compromised,
+            deadline_secs: hurries.then_some(LEAK_DEADLINE_SECS),
+            laggards: (hurries.then_some("quarantine").or(waits.then_some("wait")))
+                .map(str::to_owned),
             ..RotateRequest::default()
         };
         client
@@ -318,7 +330,15 @@ async fn status(client: &Client, args: &StatusArgs) -> Result<(), Failure> {
     // Only a wait retries, so a daemon that isn't running is reported immediately.
     let raw = client.root_status().raw().await?;
     if args.watch || args.wait.is_requested() {
-        args.format.aside(watch(client, args.wait.timeout)).await?;
+        let status: RootStatus = decode_response(raw)?;
+        let watching = async {
+            watch(client, args.wait.timeout).await?;
+            if status.open_issuers.is_empty() {
+                return Ok(());
+            }
+            await_renewals(client, args.wait.timeout).await
+        };
+        args.format.aside(watching).await?;
         return print_json(client, args.format).await;
     }
     if args.format == Format::Json {
