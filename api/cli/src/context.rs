@@ -119,7 +119,7 @@ async fn if_applicable(
         }
         Ok(_) if is_for_this_host => {
             format!(
-                "this command acts on one host; to override, use `waxseal --context {}`",
+                "this command acts on one host; to override, add --context {} before the command",
                 shell_word(name)
             )
         }

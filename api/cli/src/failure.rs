@@ -304,8 +304,7 @@ const HINTS: [(&str, &str); 10] = [
     ),
     (
         " is not down and can't be removed",
-        "run `waxseal swarm leave` on that node first, or remove it anyway with `waxseal node rm \
-         --force`",
+        "run `waxseal swarm leave` on that node first, or add --force to remove it anyway",
     ),
     (
         "It must be demoted to worker before removal",
@@ -338,7 +337,7 @@ const KNOWN_ERRORS: [(&str, Exit, &str, &str); 13] = [
         "Swarm is encrypted and locked",
         Exit::Locked,
         "this manager is locked, and leaving now would discard its data",
-        "run `waxseal unlock` first, or leave anyway with `waxseal swarm leave --force`",
+        "run `waxseal unlock` first, or add --force to leave anyway",
     ),
     (
         "This node is not a swarm manager. Use ",
@@ -403,7 +402,7 @@ const KNOWN_ERRORS: [(&str, Exit, &str, &str); 13] = [
          Removing the last",
         Exit::Refused,
         "this node is the last manager; leaving erases the cluster and every secret in it",
-        "leave anyway with `waxseal swarm leave --force`",
+        "add --force to leave anyway",
     ),
     (
         "update out of sequence",

@@ -32,10 +32,10 @@ pub(crate) fn payload(name: &str, what: &str, max: usize) -> Result<Zeroizing<Ve
         if name == "-" {
             return failure;
         }
-        failure.hint(format!(
-            "the last argument must be a file name, or - for standard input: printf %s … | \
-             waxseal {what} create NAME -"
-        ))
+        failure.hint(
+            "the last argument must be a file name, or - for standard input; to pipe a value, put \
+             `printf %s … |` before the command",
+        )
     })?;
     if data.is_empty() {
         return Err(Failure::usage(format!("the {what} data is empty"))

@@ -77,7 +77,7 @@ pub(crate) fn run(args: Args, hosts: &[String]) -> Result<(), Failure> {
     if !hosts.is_empty() {
         return Err(
             Failure::usage("the demo starts its own daemons, so it doesn't accept -H")
-                .hint("run `waxseal demo` without -H"),
+                .hint("run the command again without -H"),
         );
     }
     if args.remove.is_none() {

@@ -49,7 +49,7 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
     let is_folder = args.file.is_dir();
     if args.keep.is_some() && !is_folder {
         let hint = if is_stdout || args.file.exists() {
-            "specify a directory instead of a file: waxseal backup create --keep 14 DIR"
+            "run the command again with a directory as its last argument"
         } else {
             "create the directory with `mkdir -p -m 0700 DIR`, or specify another one"
         };
@@ -57,7 +57,7 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
     }
     if is_stdout && io::stdout().is_terminal() {
         return Err(Failure::usage("cannot write a backup to a terminal").hint(
-            "specify a file, or pipe the output: waxseal backup create - | ssh HOST 'cat >FILE'",
+            "specify a file, or add a pipe to the command, such as `| ssh HOST 'cat >FILE'`",
         ));
     }
     let body = args.seal.body()?;

@@ -107,10 +107,13 @@ pub(crate) async fn confirm_approval(
     }
     if (warn_unreported(&returns) || is_outdated) && io::stdin().is_terminal() {
         input::confirm("Approve now?", is_confirmed).map_err(|_| {
-            let nodes = node.map_or("--restored".to_owned(), shell_word);
-            Failure::refused("the cluster is restored, but no nodes were approved").hint(format!(
-                "run `waxseal node approve {nodes}` once you've saved the secrets"
-            ))
+            // Without a node, the command can be a restore, which must not be repeated.
+            let command = match node {
+                Some(_) => "the command again",
+                None => "`waxseal node approve --restored`",
+            };
+            Failure::refused("the cluster is restored, but no nodes were approved")
+                .hint(format!("run {command} once you've saved the secrets"))
         })?;
     }
     Ok(())

@@ -143,8 +143,8 @@ fn pairs(items: &[String], kind: Kind) -> Result<Vec<(&str, &str)>, Failure> {
     let usage = |message: &str| {
         let noun = kind.noun;
         Failure::usage(message.to_owned()).hint(format!(
-            "use `waxseal {noun} update NAME FILE` or `waxseal {noun} update NAME=FILE \
-             NAME=FILE`, with - for standard input"
+            "specify one {noun} as NAME FILE, or several as NAME=FILE NAME=FILE, with - for \
+             standard input"
         ))
     };
     let pairs: Vec<_> = items

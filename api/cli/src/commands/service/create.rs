@@ -144,9 +144,8 @@ pub(crate) async fn create(
 
 async fn spec(client: &Client, args: &Args) -> Result<ServiceSpec, Failure> {
     if args.image() == HOST_IMAGE && args.command.is_empty() {
-        return Err(Failure::usage("no command was specified").hint(
-            "put the command after --, as in `waxseal service create --name web -- /usr/bin/web`",
-        ));
+        return Err(Failure::usage("no command was specified")
+            .hint("put the command after --, for example by adding `-- /usr/bin/web` at the end"));
     }
     let first = args.command.first().filter(|word| word.starts_with('-'));
     if let Some(first) = first.filter(|_| args.image() == HOST_IMAGE) {

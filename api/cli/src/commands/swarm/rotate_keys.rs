@@ -102,8 +102,7 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
         });
         rotating.await
     });
-    let flag = if compromised { " --compromised" } else { "" };
-    let resume = format!("run `waxseal swarm rotate-keys{flag}` again to continue");
+    let resume = "repeat the `waxseal swarm rotate-keys` command with its flags to continue";
     outcome.await.map_err(|failure| match &failure.hint {
         Some(hint) => Failure {
             hint: Some(format!("{hint}; then {resume}")),

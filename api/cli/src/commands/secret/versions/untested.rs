@@ -30,11 +30,12 @@ pub(super) fn messages(kind: Kind, found: &Versions) -> Vec<String> {
         .values()
         .any(|status| *status == ReadStatus::Unread);
     let fixes = format!(
-        "hint: to test the value now, send it again with `waxseal {} update --safe --replace {} \
-         FILE`; for future updates, add the service label waxseal.secrets=rolling, or \
-         waxseal.secrets.signal=HUP if the program reloads on that signal",
-        kind.noun,
-        shown(&found.name)
+        "hint: to test the value now, send {} again: add --safe and --replace to `waxseal {} \
+         update`, and keep its other flags; for future updates, add the service label \
+         waxseal.secrets=rolling, or waxseal.secrets.signal=HUP if the program reloads on that \
+         signal",
+        shown(&found.name),
+        kind.noun
     );
     let messages = services.into_iter().filter_map(message);
     messages.chain(is_unread.then_some(fixes)).collect()
@@ -64,7 +65,9 @@ mod tests {
             panic!("{messages:?}");
         };
         assert!(b.starts_with("warning: service b hasn't read version 2 of pw"));
-        assert!(fixes.contains("waxseal secret update --safe --replace pw FILE"));
+        assert!(
+            fixes.contains("send pw again: add --safe and --replace to `waxseal secret update`")
+        );
         assert!(c.starts_with("note: Waxseal can't tell whether service c"));
     }
 }
