@@ -24,8 +24,8 @@ pub(super) fn check_command(task: &docker::TaskSpec) -> Result<(), ApiError> {
     });
     if lacks_command {
         return Err(ApiError::invalid_argument(
-            "ContainerSpec: image host has no default command; specify one, as in docker service \
-             create host COMMAND",
+            "ContainerSpec: image host has no default command; add a command after the image \
+             name",
         ));
     }
     Ok(())

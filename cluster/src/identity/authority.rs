@@ -433,7 +433,9 @@ impl IdentityAuthority {
         ServiceCa::from_pem(&root.cert, &root.key, now).map_err(|error| {
             let fix = match error {
                 ServiceCaError::Expired { .. } => "replace it with `waxseal identity rotate`",
-                _ => "correct the leader's clock, or run `waxseal identity rotate --compromised`",
+                _ => {
+                    "correct the leader's clock, or add --compromised to `waxseal identity rotate`"
+                }
             };
             Refusal::precondition("the root for services can't sign")
                 .hint(format!("{fix} (cause: {})", chain_text(&error)))

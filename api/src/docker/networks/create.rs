@@ -15,7 +15,6 @@ use waxseal_cluster::{
         Annotations, CreateNetwork, Driver, IpamConfig, IpamOptions, Network, NetworkSpec,
         command::Op,
     },
-    shell_word,
 };
 
 use super::{encryption, has_networks, json::LABEL_PREDEFINED, predefined};
@@ -265,9 +264,8 @@ fn check(request: &CreateJson, version: ApiVersion) -> Result<(), ApiError> {
         let driver = if driver.is_empty() { "bridge" } else { driver };
         return Err(ApiError::not_implemented(format!(
             "network {name} was not created, because {driver} networks belong to a single Docker \
-             Engine and this node doesn't run containers; to create a cluster network, run docker \
-             network create --driver overlay {}",
-            shell_word(name)
+             Engine and this node doesn't run containers; to create a cluster network, run the \
+             command again with --driver overlay"
         )));
     }
     check_labels(request)
