@@ -21,8 +21,8 @@ pub enum StoreError {
     },
     /// The data on disk differs from what was written.
     #[error(
-        "{}; restore the directory from a backup, or start the daemon once with `waxseal daemon \
-         --recover-log`, which opens the intact part of the log and reports its last entry",
+        "{}; restore the directory from a backup, or add --recover-log to the daemon's flags for \
+         one start, which opens the intact part of the log and reports its last entry",
         self.problem()
     )]
     Corrupt {
@@ -54,8 +54,8 @@ pub enum StoreError {
         "{}; restore the key file and the log from the same backup{}",
         self.problem(),
         if file.extension().is_some_and(|name| name == "seg") {
-            "; alternatively, if the daemon stopped during a key rotation, start it once with \
-             `waxseal daemon --recover-log`"
+            "; alternatively, if the daemon stopped during a key rotation, add --recover-log to \
+             its flags for one start"
         } else {
             ""
         }
