@@ -10,13 +10,13 @@ use waxseal_ca::{
 };
 
 use super::{
-    admission::{Admission, Call, Rejection, admit},
+    admission::{Admission, Call, Rejection, admit, certificate_statuses},
     rejoin::{may_rejoin_with, pending_rejoin, possible_clone},
     rejoin_view::with_view,
     signing_ca::{SigningCa, lists_root},
 };
 use crate::{
-    State, is_waxseal_node,
+    CertificateStatus, State, is_waxseal_node,
     objects::{
         Cluster, Node, NodeRole, NodeState,
         nodes::node_state,
@@ -55,11 +55,18 @@ pub fn lockout(state: &State, node: &Node, now: OffsetDateTime) -> Option<Lockou
     let foresee = |leaf| with_view(state, None, now, |view| foresee_reclaim(leaf, view, now));
     let id = &node.id;
     let step = match chain.first().and_then(foresee) {
-        _ if !is_waxseal_node(node) => Some(format!(
-            "a Docker Engine cannot rejoin automatically, so run `docker swarm leave` on it, join \
-             it again with the command from `docker swarm join-token worker`, then remove this \
-             record with `docker node rm {id}`"
-        )),
+        _ if !is_waxseal_node(node) => {
+            // An engine that has renewed can still learn the new root for a while.
+            let record = state.certificate(&node.certificate().serial);
+            let start = match record.map(|record| certificate_statuses(state, now)(record)) {
+                Some(CertificateStatus::Valid) => "start it, and if it doesn't reconnect,",
+                _ => "a Docker Engine cannot rejoin automatically, so",
+            };
+            Some(format!(
+                "{start} run `docker swarm leave` on it, join it again with the command from \
+                 `docker swarm join-token worker`, then remove this record with `docker node rm {id}`"
+            ))
+        }
         Some(Ok(None)) => None,
         Some(Ok(Some(_))) => Some(format!(
             "when it is back online, run `waxseal node approve {id}` to let it rejoin"

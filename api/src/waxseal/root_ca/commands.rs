@@ -224,7 +224,7 @@ async fn apply_edit(
                      sign node certificates",
                 )
                 .hint(
-                    "cancel the rotation with `waxseal ca rotate --cert ROOT --external-ca-url \
+                    "instead of --abort, cancel the rotation with `waxseal ca rotate --cert ROOT --external-ca-url \
                      URL`",
                 ));
             }
