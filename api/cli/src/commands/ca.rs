@@ -13,7 +13,7 @@ use waxseal_api_types::{
         RotationState,
     },
 };
-use waxseal_ca::import;
+use waxseal_ca::{Clock, SystemClock, import};
 use waxseal_client::Client;
 
 use crate::{
@@ -306,7 +306,7 @@ pub(crate) async fn replace_root(
     // Override the options of a rotation in progress if they contradict this command's preview.
     let deadline = status.deadline.as_deref();
     let deadline = deadline.and_then(|text| OffsetDateTime::parse(text, &Rfc3339).ok());
-    let limit = OffsetDateTime::now_utc() + Duration::from_secs(LEAK_DEADLINE_SECS);
+    let limit = SystemClock.now() + Duration::from_secs(LEAK_DEADLINE_SECS);
     let hurries = compromised && status.rotating && deadline.is_none_or(|at| at > limit);
     let waits = !compromised && !status.compromised && deadline.is_some();
     if is_due || hurries || (compromised && status.rotating && !status.compromised) {

@@ -160,8 +160,8 @@ impl Records {
         if let Behavior::Busy(status) = self.behavior {
             let count = self.requests.entry(path.to_owned()).or_default();
             *count += 1;
-            // The directory and the new order share a time limit.
-            if *count <= if number(1).is_some() { 5 } else { 1 } {
+            // After other errors, the leader tries to finalize only three times.
+            if *count <= if parts[0] == "finalize" { 5 } else { 1 } {
                 return Ok((status, problem("rateLimited", "busy")));
             }
         }
