@@ -104,7 +104,7 @@ fn rejected_ca(inputs: &Inputs, state: &State, cluster: &Cluster) -> Option<Find
     })
 }
 
-/// Suggests `rotate-keys` only while it can replace one of the keys.
+/// Suggests `rotate-keys` only if it can replace one of the keys.
 fn exposed_keys(state: &State) -> Option<Finding> {
     let mut found = finding(Code::KeysExposed, describe_exposure(state)?);
     let (_, keys) = keys::exposure(state)?;

@@ -126,7 +126,7 @@ fn status_of(state: &waxseal_cluster::State, now: OffsetDateTime) -> Option<Root
     Some(status)
 }
 
-/// Returns the condition that a change of the CA is waiting for, if one is in progress.
+/// Returns the condition that a CA change is waiting for, if one is in progress.
 pub(crate) fn rotation_wait_reason(
     state: &waxseal_cluster::State,
     now: OffsetDateTime,

@@ -593,8 +593,8 @@ fn decide(
     }
 }
 
-/// Returns what [`decide_reclaim`] would decide about the first request with this certificate, if the
-/// node proved that it has the key. Returns `None` if the request would be granted.
+/// Predicts the result of [`decide_reclaim`] for the first request with this certificate, assuming
+/// that the node proves it has the key. Returns `None` if the request would be granted.
 ///
 /// # Errors
 /// Returns the reason that the request would be rejected.
@@ -612,7 +612,8 @@ pub fn foresee_reclaim(
     Ok(reason.filter(|_| record.approved != Some(presented.public_key)))
 }
 
-/// Returns the node's record, its newest certificate, and whether the presented one has no record.
+/// Returns the node's record, its newest certificate, and whether the presented certificate is
+/// unrecorded.
 fn check_record(
     identity: &NodeIdentity,
     presented: &KnownCertificate,

@@ -103,6 +103,6 @@ pub struct RenewalStatus {
     pub rejoin_reason: Option<&'static str>,
     /// True if the last attempt failed because the cluster has no record of this node.
     pub is_unknown_node: bool,
-    /// True if the last attempt failed because this node and the manager have no CA that both trust.
+    /// True if the last attempt failed because this node and the manager don't share a trusted CA.
     pub needs_token: bool,
 }

@@ -1,8 +1,8 @@
 //! Removes the overlay interfaces that the engine leaves behind.
 //!
 //! The engine creates a `vx-` interface on the host and immediately moves it into the network's
-//! namespace. To delete it, the engine first moves it back. If the engine exits between two of these
-//! steps, the interface stays on the host, and no container can join that network again.
+//! namespace. To delete it, the engine first moves it back. If the engine exits between two of
+//! these steps, the interface stays on the host, and no container can join that network again.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -16,11 +16,12 @@ use waxseal_net::links::{self, InterfaceInfo};
 use crate::context::{ClusterUpdates, GateContext};
 
 const INTERVAL: Duration = Duration::from_secs(3);
-/// An interface is a leftover if the engine sends a heartbeat this long after it was first seen. An
-/// engine that is frozen in the middle of a step sends none.
+/// An interface is a leftover if the engine sends a heartbeat at least this long after the
+/// interface was first seen. An engine that is frozen in the middle of a step doesn't send
+/// heartbeats.
 const SETTLE_TIME: Duration = Duration::from_secs(3);
-/// How long to remember a network that this node no longer uses. Its leftover would block the next
-/// network that gets the same VXLAN ID.
+/// How long to remember a network that this node no longer uses. A leftover interface from that
+/// network would block the next network that gets the same VXLAN ID.
 const MEMORY: Duration = Duration::from_secs(60 * 60);
 
 /// Removes leftovers as they appear. Never returns.
@@ -29,7 +30,8 @@ pub(crate) async fn remove(context: Arc<GateContext>) {
     checks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let mut interfaces = Interfaces::default();
     loop {
-        // A task that fails on a leftover may be assigned only briefly, so read every update.
+        // A task that fails because of a leftover may be assigned only briefly, so read every
+        // update.
         let is_due = tokio::select! {
             _ = checks.tick() => true,
             _ = updates.changed() => false,
@@ -102,7 +104,8 @@ impl Interfaces {
         heard: Option<Instant>,
         now: Instant,
     ) -> Vec<InterfaceInfo> {
-        // In host mode, Engine 20.10 keeps working interfaces on the host. Those are in a bridge.
+        // In host mode, Engine 20.10 keeps working interfaces on the host. Those are attached to a
+        // bridge.
         all.retain(|it| it.kind.as_deref() == Some("vxlan") && !it.is_up && it.master.is_none());
         let since = |it: &InterfaceInfo| (it.index, *self.idle.get(&it.index).unwrap_or(&now));
         self.idle = all.iter().map(since).collect();
@@ -119,8 +122,9 @@ mod tests {
 
     const OURS: &str = "vx-001001-abcde";
 
-    /// Returns the second of the first check that finds a leftover. `on_host` changes the only
-    /// interface for a given second, and the engine's heartbeats stop after `last_heartbeat`.
+    /// Returns the time, in seconds, of the first check that finds a leftover. `on_host` modifies
+    /// the host's only interface before each check. The engine's heartbeats stop after
+    /// `last_heartbeat`.
     fn found_at(last_heartbeat: u64, on_host: impl Fn(u64, &mut InterfaceInfo)) -> Option<u64> {
         let start = Instant::now();
         let at = |second| start + Duration::from_secs(second);
@@ -156,7 +160,7 @@ mod tests {
 
     #[test]
     fn an_interface_that_is_being_set_up_is_kept() {
-        // Every check catches a new interface.
+        // Every check sees a different interface.
         assert_eq!(found_at(60, |second, it| it.index = second as u32), None);
         // The engine is frozen.
         assert_eq!(found_at(2, |_, _| {}), None);

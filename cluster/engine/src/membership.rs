@@ -58,7 +58,8 @@ enum StepOutcome {
         limit: Option<String>,
     },
     OnItsWay,
-    /// While `live-restore` is on, the engine refuses to join, or to start if it has already joined.
+    /// While `live-restore` is on, the engine refuses to join, or to start if it has already
+    /// joined.
     BlockedByLiveRestore,
 }
 

@@ -7,8 +7,8 @@
 //!   managers are locked or still booting. The engine records the error.
 //! - A starting engine evaluates each policy when it loads the container, and again when it has
 //!   joined the cluster. If less than 100 ms pass in between, it skips the container without an
-//!   error (`ShouldRestart` in Moby's `restartmanager`). The gate delays its first message to prevent
-//!   that, but the engine may have started before the daemon was upgraded.
+//!   error (`ShouldRestart` in Moby's `restartmanager`). The gate delays its first message to
+//!   prevent that, but the engine may have started before the daemon was upgraded.
 
 use std::{
     collections::BTreeMap,

@@ -20,9 +20,10 @@ use crate::{
     types::RaftId,
 };
 
-/// How many syncs an election may take. A vote needs two, and it can wait for two other candidates'.
+/// How many syncs an election may take. A vote takes two syncs, and it may be queued behind votes
+/// for two other candidates.
 const ELECTION_SYNCS: u32 = 6;
-/// The slowest sync that an election waits for.
+/// Maximum time per sync that an election allows for.
 const MAX_SYNC: Duration = Duration::from_secs(5);
 
 /// Why this manager stays out of an election.
@@ -63,8 +64,9 @@ pub(crate) fn may_vote(group: &Group, term: u64, last: Option<LogId>) -> Result<
     }
 }
 
-/// openraft renews a lease after a restart only if the saved vote says that its candidate won. A
-/// manager grants leases before it saves that, so it must wait out any lease from before the restart.
+/// openraft renews a lease after a restart only if the saved vote records that its candidate won. A
+/// manager grants leases before it saves that result, so it must wait out any lease from before the
+/// restart.
 fn may_have_granted_lease(group: &Group) -> bool {
     group.contacts.led_at().is_none() && group.started.elapsed() < FOLLOWER_LEASE
 }
@@ -123,8 +125,8 @@ impl PreVotes {
         *self.voted_at.lock() = Some(Instant::now());
     }
 
-    /// Returns true if the last election may still produce a leader, given this manager's disk and
-    /// `voter`'s. A new election would cancel it, and would take just as long.
+    /// Returns true if the last election may still produce a leader, given the disk speeds of this
+    /// manager and `voter`. A new election would cancel it, and would take just as long.
     fn is_electing(&self, group: &Group, voter: RaftId) -> bool {
         let Some(voted_at) = *self.voted_at.lock() else {
             return false;

@@ -1,4 +1,4 @@
-//! Tells the operator whether an absent node can return, and how.
+//! Tells the operator whether an offline node can return, and how.
 //!
 //! The advice comes from the decisions that the managers would make about the node's certificate.
 
@@ -34,7 +34,8 @@ pub struct Lockout {
     pub step: Option<String>,
 }
 
-/// Returns `None` if the node is connected, or if nothing is known to be wrong with its certificate.
+/// Returns `None` if the node is connected, or if nothing is known to be wrong with its
+/// certificate.
 pub fn lockout(state: &State, node: &Node, now: OffsetDateTime) -> Option<Lockout> {
     let cluster = state
         .cluster()

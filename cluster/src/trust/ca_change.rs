@@ -126,7 +126,7 @@ pub fn verifier_of(node: &Node) -> Option<Verifier> {
     })
 }
 
-/// Returns true if the operator has reported that the key that nodes trust now is compromised.
+/// Returns true if the operator has reported that the currently trusted key is compromised.
 pub fn is_signer_leaked(cluster: &Cluster) -> bool {
     cluster.rotation().is_some_and(|it| it.compromised)
         || signer_key(cluster).is_some_and(|key| cluster.leaked_signer == key.as_bytes())
@@ -136,7 +136,8 @@ fn signer_key(cluster: &Cluster) -> Option<PublicKeyDigest> {
     PublicKeyDigest::of_certificate_pem(SigningCa::current(cluster).certificate())
 }
 
-/// Keeps the report of a leak after a change that may have canceled its rotation.
+/// Records that the signing key has leaked, in case this change canceled the rotation that was
+/// replacing it.
 fn remember_leak(old: &Cluster, new: &mut Cluster) {
     let key = signer_key(old).filter(|_| is_signer_leaked(old));
     if let Some(key) = key.filter(|_| old.feature_level >= RELEASE_0_5_LEVEL) {
@@ -158,7 +159,7 @@ fn keeps_signer(old: &Cluster, new: &Cluster) -> bool {
     new.rotation().is_none() && signer_key(new) == signer_key(old)
 }
 
-/// Returns the options that `new` takes over from the change that was in progress in `old`.
+/// Returns the options that `new` inherits from the change that was in progress in `old`.
 fn inherited_options(old: &Cluster, new: &Cluster, now: OffsetDateTime) -> RotationOptions {
     // A canceled rotation loses its options, unless they also apply to a leaked issuer.
     let is_canceled = old.rotation().is_some()
@@ -166,7 +167,7 @@ fn inherited_options(old: &Cluster, new: &Cluster, now: OffsetDateTime) -> Rotat
         && !open_issuers(new).any(|past| past.compromised);
     let running = change_policy::running(old).filter(|_| !is_canceled);
     let mut options = running.map(|it| it.options).unwrap_or_default();
-    // A deadline that has passed would give the nodes no time to follow another CA.
+    // A deadline that has passed would give the nodes no time to switch to another CA.
     let has_passed = options
         .deadline
         .is_some_and(|at| at.seconds <= now.unix_timestamp());
@@ -206,8 +207,8 @@ impl Context<'_> {
     pub fn plan(&self, mut change: Change, request: Request, secrets: &TokenSecrets) -> CaChange {
         let (cluster, running) = (self.cluster, self.cluster.rotation());
         let chain = with_current(cluster, |current| change.cert_pem(current));
-        // A leaked key stays compromised, whichever CA replaces it. Only after a canceled rotation
-        // can the operator replace an unusable CA first.
+        // A leaked key stays compromised, regardless of which CA replaces it. The only exception is
+        // after a canceled rotation, when the operator can replace an unusable CA first.
         let is_replaced = matches!(change, Change::Rotate(_)) || self.has_other_signer(&chain);
         let is_inherited =
             is_replaced && is_signer_leaked(cluster) && (running.is_some() || !self.is_unusable());
@@ -284,7 +285,7 @@ impl Context<'_> {
         self.set_options(new, request)
     }
 
-    /// Gives a changed cluster object its options, and rejects those that would have no effect.
+    /// Sets the options on a changed cluster object, and rejects options that would have no effect.
     fn set_options(&self, mut new: Cluster, request: Request) -> Result<Cluster, Refusal> {
         let old = self.cluster;
         remember_leak(old, &mut new);

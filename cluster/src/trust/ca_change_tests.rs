@@ -641,7 +641,7 @@ fn managers_below_level_17_never_get_an_announced_root_or_a_new_intermediate() {
     }
 }
 
-/// Applies a command to the cluster alone. The nodes of [`World`] don't follow.
+/// Applies a command only to the cluster object. The nodes in [`World`] aren't updated.
 fn command(world: &mut World, ca: Option<(Kind, RootAuthority)>, request: Request) {
     let cluster = world.cluster();
     let outcome = match ca {
@@ -778,7 +778,7 @@ fn an_option_that_would_have_no_effect_is_rejected() {
     world.set_cluster(cluster);
     let next = create(kind, "second", &company);
     assert!(error(&world, &next, pace).contains("feature level 18"));
-    // Older managers also know the deadline.
+    // Older managers also support the deadline.
     world.start(kind, next, request(true));
     let past = &world.cluster().past_issuers[0];
     assert!(past.closes_at.is_some() && past.laggards() == Laggards::Wait);

@@ -1,7 +1,7 @@
-//! The options that decide how a change of the nodes' CA ends.
+//! The options that control how a change to the node CA finishes.
 //!
-//! A root rotation stores them with the rotation, and any other change stores them with the previous
-//! issuers. `waxseal_ca::rotation::plan` applies them in the same way to both.
+//! A root rotation stores them with the rotation, and any other change stores them with the
+//! previous issuers. `waxseal_ca::rotation::plan` applies them in the same way to both.
 
 use prost_types::Timestamp;
 use time::{Duration, OffsetDateTime};
@@ -16,7 +16,7 @@ use crate::{
 /// How long nodes have to renew if the options need a deadline, but the operator didn't set one.
 const DEFAULT_DEADLINE: Duration = Duration::minutes(10);
 
-/// Options for a change of the CA.
+/// Options for a CA change.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct RotationOptions {
     /// What to do with nodes that haven't renewed by the deadline.
@@ -38,7 +38,7 @@ pub struct RunningChange {
     pub options: RotationOptions,
 }
 
-/// What the operator asked for, apart from the CA. An absent option keeps its value.
+/// What the operator asked for, apart from the CA. An omitted option keeps its current value.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Request {
     /// What to do with nodes that haven't renewed by the deadline.
@@ -63,7 +63,8 @@ pub fn running(cluster: &Cluster) -> Option<RunningChange> {
             .next_back()
             .map(|it| (it.retired_at, it.laggards(), None, it.pace))?,
     };
-    // Unless the change has a deadline, an announced root's time is only its expiration.
+    // Unless the change has a deadline, an announced root's `closes_at` only reflects its
+    // expiration.
     let deadlines = open_issuers(cluster)
         .filter(|past| !past.is_announced || past.laggards() != Laggards::Wait)
         .map(|past| past.closes_at);
@@ -113,7 +114,8 @@ impl Request {
             || (self.compromised && current.laggards != Laggards::Wait);
         let (deadline, laggards) = match (self.deadline, self.laggards) {
             (_, Some(Laggards::Wait)) => (None, Laggards::Wait),
-            // The operator never chose to evict late nodes this soon.
+            // Default to quarantine, because the operator didn't choose to evict late nodes at this
+            // earlier deadline.
             (None, laggards) if is_new_leak && is_sooner => {
                 (Some(default), laggards.unwrap_or(Laggards::Quarantine))
             }
@@ -147,14 +149,15 @@ pub(super) fn store(cluster: &mut Cluster, options: RotationOptions) {
     }
 }
 
-/// Removes the deadline of a restored change. It has probably passed, and would cut off workers that
-/// can't renew yet.
+/// Removes the deadline of a restored change. It has probably passed, and would cut off workers
+/// that can't renew yet.
 pub(crate) fn clear_deadline(cluster: &mut Cluster) {
     let root = cluster.root_ca.as_mut();
     if let Some(rotation) = root.and_then(|root| root.root_rotation.as_mut()) {
         rotation.deadline = None;
     }
-    // Below feature level 18, issuers don't have this option, and they keep their deadline.
+    // Below feature level 18, issuers don't have the `laggards` option, so they keep their
+    // deadline.
     for past in &mut cluster.past_issuers {
         if !past.closed && past.laggards() != Laggards::Wait {
             past.closes_at = announcement_end(past);

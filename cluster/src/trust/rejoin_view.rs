@@ -1,4 +1,4 @@
-//! Shows the cluster's state to `waxseal_ca::reclaim`, which decides whether a node may rejoin.
+//! Exposes the cluster's state to `waxseal_ca::reclaim`, which decides whether a node may rejoin.
 
 use time::OffsetDateTime;
 use waxseal_ca::{

@@ -78,8 +78,8 @@ fn replace_issuer(
     }
 }
 
-/// Marks every previous issuer that is still accepted, because there is no way to know which of
-/// their keys leaked.
+/// Marks all previous issuers that are still accepted as compromised, because there is no way to
+/// know which of their keys leaked.
 pub(super) fn mark_issuers_compromised(cluster: &mut Cluster) {
     for past in cluster.past_issuers.iter_mut().filter(|past| !past.closed) {
         past.compromised = true;
@@ -357,8 +357,8 @@ pub(crate) fn extends_root(cluster: &Cluster, new: &NewRoot) -> bool {
     new.iter().any(|issuer| old.contains(issuer))
 }
 
-/// Finishes any change of the CA, so that only the new issuer is accepted. A root rotation also
-/// switches the trusted root and the join tokens. Returns `None` if no change is in progress.
+/// Finishes any CA change, so that only the new issuer is accepted. A root rotation also switches
+/// the trusted root and the join tokens. Returns `None` if no change is in progress.
 pub fn finish_rotation(
     cluster: &Cluster,
     secrets: &TokenSecrets,

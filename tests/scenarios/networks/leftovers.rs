@@ -14,7 +14,8 @@ fn a_leftover_overlay_interface_is_removed() -> Result<()> {
         let id = docker.ok_line(
             "network create -d overlay -o com.docker.network.driver.overlay.vxlanid_list=5000 back",
         )?;
-        // The engine leaves one behind only in a race. The other two belong to someone else.
+        // Create the leftover manually, because the engine leaves one behind only in a race. The
+        // other two interfaces don't belong to this cluster.
         let (host, leftover) = (swarm.switch.space(0), format!("vx-001388-{id:.5}"));
         host.shell(&format!(
             "ip link add {leftover} type vxlan id 5000 dstport 4789
@@ -60,7 +61,8 @@ fn the_ingress_network_is_set_up_after_its_leftover_is_removed() -> Result<()> {
             .docker()
             .ok_line("network inspect -f {{.Id}} ingress")?;
         swarm.engines[0].stop()?;
-        // It's removed only once it's down, so it outlasts the engine's first attempts.
+        // The daemon removes the interface only when it's down, so it outlasts the engine's first
+        // attempts.
         let leftover = format!("vx-001000-{id:.5}");
         swarm.switch.space(0).shell(&format!(
             "ip link show {leftover} || ip link add {leftover} type vxlan id 4096 dstport 4789

@@ -64,7 +64,7 @@ impl fmt::Display for EngineVersion {
 /// The programs of one Docker Engine release.
 #[derive(Debug)]
 pub struct Docker {
-    /// How the engine's version starts, such as `28` or `20.10`.
+    /// The engine's version prefix, such as `28` or `20.10`.
     pub version: String,
     /// The engine, or a script that runs it with its own containerd and runc.
     pub dockerd: PathBuf,
@@ -95,7 +95,8 @@ impl Docker {
         Docker::at(target_dir, name.into())
     }
 
-    /// Describes any engine. Its CLI and runc are in the same directory, or on the `PATH`.
+    /// Describes the engine at `dockerd`. Its CLI and runc are in the same directory, or on the
+    /// `PATH`.
     fn at(target_dir: &Path, dockerd: PathBuf) -> Result<Docker> {
         let output = run(
             Command::new(&dockerd).arg("--version"),

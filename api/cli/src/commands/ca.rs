@@ -440,9 +440,9 @@ fn print_pending_nodes(status: &RootStatus) -> Result<(), Failure> {
     table.print()
 }
 
-/// Prints progress until the change finishes. A routine change under the same root isn't awaited
-/// unless it has a deadline, because offline nodes can follow it at any time.
-/// Returns the digest of the trusted root.
+/// Prints progress until the change finishes. Doesn't wait for a routine change under the same root
+/// unless it has a deadline, because offline nodes can catch up at any time. Returns the digest of
+/// the trusted root.
 pub(crate) async fn watch(client: &Client, timeout: Option<Duration>) -> Result<String, Failure> {
     let wait = Wait::new("the rotation", timeout).hint(FOLLOW);
     let mut old_root = None;

@@ -39,8 +39,8 @@ pub(crate) async fn warn_about_recovery(client: &Client) {
     }
 }
 
-/// Warns if the engine can't follow this node into its cluster. The node has already joined, so an
-/// error is ignored.
+/// Warns if the engine can't join this node's cluster. Errors are ignored, because the node has
+/// already joined.
 pub(crate) async fn warn_about_live_restore(client: &Client) {
     for warning in client
         .status()

@@ -267,8 +267,9 @@ impl Core {
         let mut state = self.lock();
         self.check_writable(&state)?;
         let former = state.vote.replace(vote);
-        // Raft's safety depends only on the term and the candidate. Syncing the news that the
-        // candidate has won would block the first heartbeats, so that a slow disk never got a leader.
+        // Raft's safety depends only on the term and the candidate. Another sync to record that the
+        // candidate has won would block the first heartbeats, so managers with slow disks would
+        // never elect a leader.
         if former.is_some_and(|former| former.leader_id == vote.leader_id) {
             self.send(Op::Elected(vote.into()))?;
             done(Ok(()));

@@ -302,11 +302,11 @@ impl<C: StoreConfig> LogStore<C> {
         self.core.progress.latency.median()
     }
 
-    /// Returns how long the next sync is likely to take at worst, or `None` before the first write.
+    /// Returns a worst-case estimate of the next sync's duration, or `None` before the first write.
     /// Unlike the median, this rises as soon as the disk slows down.
     pub fn expected_sync_latency(&self) -> Option<Duration> {
         let latency = &self.core.progress.latency;
-        // A write of the vote file has two syncs.
+        // Writing the vote file takes two syncs.
         let current = self.current_write_time().map(|time| time / 2);
         latency.median().max(latency.last()).max(current)
     }

@@ -265,7 +265,8 @@ impl Writer {
             self.state.settled = self.state.settled.max(below.saturating_sub(1));
         }
         self.vote_file.save(&mut self.state)?;
-        // The file has two slots. During an election, these are the only writes.
+        // The file has two slots, so saving it takes two syncs. During an election, there are no
+        // other writes to measure.
         self.progress.latency.record(now.elapsed() / 2);
         Ok(())
     }

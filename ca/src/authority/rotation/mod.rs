@@ -5,8 +5,8 @@
 //! between two actions, the next leader carries out the rest. As in swarmkit, the new root starts
 //! signing first, and the trust bundle and join tokens switch last, with [`Action::Finish`].
 //!
-//! A new issuer under the same root goes through the same steps, and finishes by no longer accepting
-//! the previous issuer.
+//! Switching to a new issuer under the same root follows the same steps. At the end, the cluster
+//! stops accepting the previous issuer.
 
 mod change;
 mod pace;
@@ -147,7 +147,8 @@ pub enum Action {
     Quarantine(Vec<String>),
     /// Remove these workers.
     Evict(Vec<String>),
-    /// Stop accepting the previous issuer. A new root also replaces the trust bundle and the tokens.
+    /// Stop accepting the previous issuer. A new root also replaces the trust bundle and the
+    /// tokens.
     Finish,
 }
 

@@ -13,7 +13,8 @@ use crate::node::role::Role;
 /// During a rotation, members that don't report a certificate from the new root are asked to renew,
 /// managers first. The rotation finishes once every member has renewed or, depending on the
 /// options, has been quarantined or removed. Outside of a rotation, members whose recorded
-/// certificate has another chain, such as after an intermediate was renewed, are asked to renew.
+/// certificate has a different chain, such as after an intermediate was renewed, are asked to
+/// renew.
 pub fn plan(view: &View<'_>) -> Plan {
     let progress: Vec<Progress> = view
         .members

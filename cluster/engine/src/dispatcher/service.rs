@@ -47,7 +47,7 @@ const MOVED_TASKS_TIMEOUT: Duration = Duration::from_secs(10);
 /// Delay after a change so that changes in quick succession are sent together.
 const COALESCE_DELAY: Duration = Duration::from_millis(50);
 /// Delay before the first message to a new engine process. If the engine gets that message within
-/// 100 ms of loading its containers, it doesn't restart the ones in cluster networks. See
+/// 100 ms of loading its containers, it doesn't restart the containers on cluster networks. See
 /// [`crate::restart`].
 const FIRST_MESSAGE_DELAY: Duration = Duration::from_millis(150);
 /// How long to wait for missed network keys, so that a new engine starts with the newest set.

@@ -93,7 +93,7 @@ impl LeaderLoop for Rotation {
         for action in plan.actions {
             self.carry_out(action, &cluster, now).await?;
         }
-        // The cluster keeps its quorum only if a majority of the managers has renewed.
+        // The cluster keeps its quorum only if a majority of the managers have renewed.
         if let Some(new) = withdraw_expiring_roots(&cluster, now).filter(|_| plan.has_quorum) {
             self.update(&cluster, new).await?;
             tracing::info!("withdrew the expiring root of a canceled rotation");
@@ -192,8 +192,8 @@ impl Rotation {
         }
     }
 
-    /// Finishes the change in one command, which is rejected if the cluster object has changed since
-    /// planning.
+    /// Finishes the change in one command, which is rejected if the cluster object has changed
+    /// since planning.
     async fn finish(&self, cluster: &Cluster, now: OffsetDateTime) -> Result<(), StepError> {
         let mut secrets: TokenSecrets = [[0; TOKEN_SECRET_BYTES]; 2];
         if secrets

@@ -22,7 +22,7 @@ struct State {
     /// The last time that this manager was the leader or heard from one.
     led_at: Option<Instant>,
     responded_at: BTreeMap<RaftId, Instant>,
-    /// How long each member expects a disk sync to take. Members before 0.5.0 don't report that.
+    /// How long each member expects a disk sync to take. Members older than 0.5.0 don't report it.
     sync_latency: BTreeMap<RaftId, Duration>,
     /// When each follower last forwarded a request, by node ID.
     forwarded_at: BTreeMap<String, Instant>,

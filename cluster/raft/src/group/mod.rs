@@ -257,7 +257,8 @@ impl Group {
         self.log.current_write_time() > Some(STALLED_DISK_THRESHOLD)
     }
 
-    /// Returns the median sync time, so that one slow write doesn't count unless it has stalled.
+    /// Returns the median sync time, which ignores a single slow write. If a write has stalled,
+    /// returns the expected sync time instead.
     pub(crate) fn usual_sync_latency(&self) -> Duration {
         let latency = if self.has_stalled_disk() {
             self.log.expected_sync_latency()
@@ -267,7 +268,8 @@ impl Group {
         latency.unwrap_or_default()
     }
 
-    /// Returns how long this manager expects a sync to take, as it tells the other members.
+    /// Returns how long this manager expects a sync to take. It reports this value to the other
+    /// members.
     pub(crate) fn sync_micros(&self) -> u64 {
         let latency = self.log.expected_sync_latency().unwrap_or_default();
         latency.as_micros().try_into().unwrap_or(u64::MAX)

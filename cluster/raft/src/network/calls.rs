@@ -25,8 +25,9 @@ use crate::{
 
 /// Timeout for a member to write to its disk and respond.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Timeout for a vote, which needs two syncs and may wait for a rival's two. It's long enough for any
-/// disk that can commit, and it delays nothing, because openraft starts new elections meanwhile.
+/// Timeout for a vote, which takes two syncs and may wait for two more for a rival candidate. It's
+/// long enough for any disk that can commit. The long timeout doesn't delay anything, because
+/// openraft starts new elections in the meantime.
 const VOTE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Entries get enough additional time to cross a link of this speed.
 const MIN_BYTES_PER_MILLISECOND: u64 = 50;

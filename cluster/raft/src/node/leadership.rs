@@ -30,7 +30,8 @@ const APPLY_TIMEOUT: Duration = Duration::from_millis(500);
 /// this, so that the other followers' leases have expired too.
 const MAX_EARLY_DELAY: Duration = Duration::from_millis(250);
 const FITNESS_CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// Minimum interval between slow-disk transfers, in case one fails or this manager is elected again.
+/// Minimum interval between slow-disk transfers, in case one fails or this manager is elected
+/// again.
 const SLOW_TRANSFER_INTERVAL: Duration = Duration::from_secs(60);
 
 impl RaftNode {

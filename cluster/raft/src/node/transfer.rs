@@ -18,10 +18,11 @@ use crate::{
 
 /// Timeout for the successor to catch up, not counting two syncs of its disk.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
-/// Timeout for the successor's election, not counting the two syncs for its own vote and the two for
-/// the other votes.
+/// Timeout for the successor's election, not counting the two syncs for its own vote and the two
+/// for the other votes.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(3);
-/// The slowest sync that a transfer waits for. The leader accepts no commands meanwhile.
+/// Maximum time per sync that a transfer allows for. The leader doesn't accept commands during a
+/// transfer.
 const MAX_SYNC: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
@@ -116,8 +117,8 @@ impl RaftNode {
         })
     }
 
-    /// Returns the possible successors, longest log first. Unless one is named, they must have
-    /// responded recently.
+    /// Returns the possible successors, longest log first. Unless `to` names a specific voter, only
+    /// voters that responded recently are included.
     pub(super) fn successors(&self, to: Successor) -> Vec<RaftId> {
         let has_responded = |voter| self.contacts.responded_within(voter, FOLLOWER_LEASE);
         let is_faster = |voter| match self.contacts.sync_latency(voter) {

@@ -76,7 +76,7 @@ impl Credential {
         })
     }
 
-    /// Returns the step that is left for a retired key, or `None` if `rotate-keys` can replace it.
+    /// Returns the remaining step for a retired key, or `None` if `rotate-keys` can replace it.
     pub fn remaining_step(&self, state: &State) -> Option<&'static str> {
         match (self.progress(state)?, self.method) {
             (Progress::Due | Progress::Replaced, _) => None,

@@ -61,7 +61,7 @@ impl Drop for Leases<'_> {
 }
 
 /// Takes or releases a lease. Root in a user namespace, as in an unprivileged LXC container, can do
-/// that only for its own files, so this thread then briefly acts as the file's owner.
+/// that only for its own files, so in that case this thread briefly acts as the file's owner.
 fn set_lease(file: BorrowedFd<'_>, kind: i32) -> Result<(), Errno> {
     match try_set_lease(file, kind) {
         Err(Errno::ACCESS) => {}
@@ -73,7 +73,7 @@ fn set_lease(file: BorrowedFd<'_>, kind: i32) -> Result<(), Errno> {
     let done = try_set_lease(file, kind);
     // SAFETY: the same as above.
     unsafe { libc::setfsuid(own.cast_unsigned()) };
-    // A change of user resets this flag for the whole process, and the host may allow core dumps.
+    // Changing the user resets this flag for the whole process, and the host may allow core dumps.
     set_dumpable_behavior(DumpableBehavior::NotDumpable)?;
     done
 }

@@ -8,7 +8,7 @@ use std::path::Path;
 /// The label of a shared volume. It has no categories, so any container that mounts it can use it.
 const FILE_LABEL: &str = "system_u:object_r:container_file_t:s0";
 /// A container may connect to a socket of its own type unless the socket has other categories. This
-/// label therefore needs no policy rule, and it doesn't open the daemon's other sockets.
+/// label therefore needs no policy rule, and it doesn't expose the daemon's other sockets.
 const SOCKET_LABEL: &str = "system_u:system_r:container_t:s0";
 /// Holds the label of the sockets that this thread creates.
 const SOCKET_ATTRIBUTE: &str = "/proc/thread-self/attr/sockcreate";
@@ -18,7 +18,7 @@ pub fn is_enforcing() -> bool {
     fs::read("/sys/fs/selinux/enforce").is_ok_and(|mode| mode == b"1")
 }
 
-/// Returns true if the policy has a label for containers' files, and `path` has another label.
+/// Returns true if the policy has a label for container files, and `path` has a different label.
 pub fn lacks_label(path: &Path) -> bool {
     let mut label = [0; FILE_LABEL.len() + 1];
     let length = rustix::fs::getxattr(path, "security.selinux", &mut label[..]);
@@ -26,8 +26,8 @@ pub fn lacks_label(path: &Path) -> bool {
 }
 
 /// Calls `listen`, and lets containers connect to the socket that it creates. If that fails, calls
-/// it again without the label, because a confined daemon may not be allowed to use the label. In that
-/// case, also passes the first error to `unlabeled`.
+/// it again without the label, because a confined daemon may not be allowed to use the label. In
+/// that case, also passes the first error to `unlabeled`.
 ///
 /// # Errors
 /// Returns the error from `listen`, or the OS error if this thread's label can't be reset.

@@ -81,7 +81,8 @@ fn change_linked(task: &Task) {
     assert_eq!(mounts(), before);
 }
 
-/// Runs this binary as root in a new user namespace, like a daemon in an unprivileged LXC container.
+/// Runs this binary as root in a new user namespace, like a daemon in an unprivileged LXC
+/// container.
 fn run_in_user_namespace(_: &Task) {
     let mut child = Command::new("unshare")
         .args(["--user", "--mount", "sh", "-c", r#"read _; exec "$0" "$1""#])

@@ -1,4 +1,4 @@
-//! Decides whether an order waits and continues, for every one of its requests.
+//! Decides whether and when to retry each request in an order.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ const MAX_POLL_INTERVAL: Duration = Duration::from_secs(4);
 /// Some CAs ask for a day between polls, even if they finish within seconds.
 const MAX_REQUESTED_INTERVAL: Duration = Duration::from_secs(60);
 
-/// What giving up would lose.
+/// What would be lost by giving up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Stake {
     /// The CA hasn't accepted the order. Repeating the request could create another one.
@@ -65,12 +65,13 @@ impl<'a> Step<'a> {
             .retry_after
             .map(|delay| delay.max(self.usual_interval()));
         match stake {
-            // Not even a response that makes no sense is a reason to lose a certificate.
+            // Retry even after a malformed response, to avoid losing a certificate.
             Stake::Certificate if !matches!(error, Error::Api(_)) || is_temporary(error, last) => {
                 Some(requested.filter(fits).unwrap_or(self.interval()))
             }
             _ if !is_temporary(error, last) => None,
-            // The CA must have said that it's busy. The delay doubles, to keep the requests few.
+            // Retry only if the CA reported that it's busy. The delay doubles to limit the number
+            // of requests.
             Stake::Nothing => (requested
                 .or((last.status == StatusCode::TOO_MANY_REQUESTS).then_some(MAX_POLL_INTERVAL)))
             .map(|delay| delay.max(elapsed))
@@ -89,7 +90,7 @@ impl<'a> Step<'a> {
     }
 }
 
-/// A CA may shed load, and a lagging replica may not know a new order yet.
+/// A CA may shed load, and a lagging replica may not know about a new order yet.
 pub(super) fn is_temporary(error: &Error, last: LastResponse) -> bool {
     match error {
         Error::Api(problem) => {

@@ -64,8 +64,8 @@ fn containers_with_a_restart_policy_come_back_after_a_reboot_and_an_unlock() -> 
     })
 }
 
-/// Like Moby's `TestSwarmContainerAutoStart`. Without a bridge or firewall rules to set up, the engine
-/// starts quickly enough to skip the container if the gate responds immediately.
+/// Like Moby's `TestSwarmContainerAutoStart`. Without a bridge or firewall rules to set up, the
+/// engine starts quickly enough to skip the container if the gate responds immediately.
 #[test]
 #[ignore = "needs root and Docker Engine; run tests/run"]
 fn a_container_with_a_restart_policy_runs_as_soon_as_the_engine_responds() -> Result<()> {

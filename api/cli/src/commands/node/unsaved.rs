@@ -107,7 +107,7 @@ pub(crate) async fn confirm_approval(
     }
     if (warn_unreported(&returns) || is_outdated) && io::stdin().is_terminal() {
         input::confirm("Approve now?", is_confirmed).map_err(|_| {
-            // Without a node, the command can be a restore, which must not be repeated.
+            // If no node was specified, the command may be a restore, which must not be repeated.
             let command = match node {
                 Some(_) => "the command again",
                 None => "`waxseal node approve --restored`",

@@ -21,7 +21,7 @@ fn find_in(data_root: &Path, expected: &str, mounted: &str) -> Option<PathBuf> {
     mount_points(expected)
         .filter(|point| point.is_absolute() && is_missing(point))
         .map(|point| resolve(&point))
-        // A chroot's table doesn't list its root directory.
+        // A chroot's mount table doesn't list its root directory.
         .filter(|point| point.parent().is_some() && data_root.starts_with(point))
         .find(|point| {
             !mount_points(mounted).any(|it| it.starts_with(point) && data_root.starts_with(it))

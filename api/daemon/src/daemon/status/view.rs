@@ -68,7 +68,8 @@ impl View {
         ) && !self.is_manager()
     }
 
-    /// Returns true if this is a worker that can't agree with its managers on whom to trust.
+    /// Returns true if this node is a worker that rejects its managers or is no longer trusted by
+    /// them.
     pub(crate) fn needs_rejoin(&self) -> bool {
         let needs_rejoin = |status: &waxseal_agent::AgentStatus| match status.session {
             SessionStatus::Registered { .. } => false,

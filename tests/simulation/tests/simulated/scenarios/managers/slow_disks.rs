@@ -164,7 +164,7 @@ fn doctor_names_the_disks_that_prevent_an_election() -> Result<()> {
         let (one, other) = (others[0].min(others[1]), others[0].max(others[1]));
         set_delays(&group, |_| 40_000);
         group.nodes[leader].kill();
-        // The candidate's vote takes 80 seconds, and the other manager's follows it.
+        // The candidate's vote takes 80 seconds, and the other manager votes after that.
         sleep(Duration::from_secs(90));
         let step = format!("slow disks on m{one}, m{other} delay");
         let doctor = Doctor::on(&group.nodes[one]);

@@ -21,14 +21,14 @@ fn ca_status(manager: &Node) -> Result<Value> {
     manager.engine.get("/waxseal/v1/ca")
 }
 
-/// Returns the flags that start a cluster with an intermediate, and those that replace it.
+/// Returns the flags that start a cluster with an intermediate, and the flags that replace it.
 fn intermediates() -> Result<(String, String)> {
     let root = Ca::new("root", 3650, None)?;
     let first = Ca::new("first", 900, Some(&root))?.flags("--ca-");
     Ok((first, Ca::new("second", 900, Some(&root))?.flags("--")))
 }
 
-/// Runs a command that waits for the default deadline, and shortens that deadline meanwhile.
+/// Runs a command that waits for the default deadline, and shortens that deadline while it runs.
 fn run_past_deadline(manager: &Node, line: &str) -> Result<()> {
     let (cli, line) = (manager.cli.clone(), line.to_owned());
     let command = thread::spawn(move || cli.ok_line(&line));
@@ -47,7 +47,7 @@ fn run_past_deadline(manager: &Node, line: &str) -> Result<()> {
         .map(drop)
 }
 
-/// `replacement` has the flags for a new CA, if `rotate-keys` can't replace the cluster's.
+/// `replacement` has the flags for a new CA, if `rotate-keys` can't replace the cluster's CA.
 fn recover_from_theft(init: &str, replacement: Option<&str>) -> Result<()> {
     const ROTATE_KEYS: &str = "swarm rotate-keys --compromised";
     let [manager, mut stolen, mut worker] = cluster(2, init)?;
@@ -73,7 +73,8 @@ fn recover_from_theft(init: &str, replacement: Option<&str>) -> Result<()> {
             found.clears()?;
         }
     }
-    // The managers reject the worker now, so nothing may promise that it returns on its own.
+    // The managers reject the worker now, so no message may claim that it will rejoin
+    // automatically.
     let (subject, step) = (format!("node {}", worker.name), "node rejoin --token-file");
     let down = doctor.finds(Code::NodeDown, Critical, &subject, step)?;
     let nodes = manager.cli.ok_line("node ls")?;
