@@ -15,7 +15,7 @@ use super::{
     Account, Acme, DnsProgram, certificate_id,
     challenges::Challenges,
     explain, failure, reason,
-    retry::{Stake, Step, is_temporary},
+    retry::{Stake, Step},
 };
 use crate::FetchError;
 
@@ -23,7 +23,7 @@ use crate::FetchError;
 const STEP_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 /// Time limit for a busy CA to accept a new order.
 const START_TIMEOUT: Duration = Duration::from_secs(2 * 60);
-/// Maximum number of certificate requests that have no effect, not counting temporary errors.
+/// How often the CA may reject the request for the certificate, not counting temporary errors.
 const MAX_FINALIZATIONS: usize = 3;
 /// With a larger difference, the leader would reject the certificate or renew it at the wrong time.
 const MAX_CLOCK_SKEW: time::Duration = time::Duration::HOUR;
@@ -141,11 +141,7 @@ impl Acme {
             // The CA may not support `replaces`, or may reject it after a lost order or a new
             // account.
             match account.new_order(&NewOrder::new(&names).replaces(id)).await {
-                Err(error)
-                    if is_temporary(&error, self.0.last_response()) && !self.is_unknown() =>
-                {
-                    return Err(error);
-                }
+                Err(error) if self.is_busy() => return Err(error),
                 Err(_) => {}
                 order => return order,
             }
@@ -160,9 +156,14 @@ impl Acme {
         }
     }
 
-    /// A CA may respond like this if it doesn't know the certificate that an order replaces.
-    fn is_unknown(&self) -> bool {
-        self.0.last_response().status == StatusCode::NOT_FOUND
+    /// Status 500 alone doesn't count, because Pebble sends it for an unknown value of `replaces`.
+    fn is_busy(&self) -> bool {
+        let last = self.0.last_response();
+        let busy = [
+            StatusCode::TOO_MANY_REQUESTS,
+            StatusCode::SERVICE_UNAVAILABLE,
+        ];
+        busy.contains(&last.status) || last.retry_after.is_some()
     }
 
     fn order_error(&self, error: Error, may_be_issued: bool) -> OrderError {

@@ -91,7 +91,7 @@ impl<'a> Step<'a> {
 }
 
 /// A CA may shed load, and a lagging replica may not know about a new order yet.
-pub(super) fn is_temporary(error: &Error, last: LastResponse) -> bool {
+fn is_temporary(error: &Error, last: LastResponse) -> bool {
     match error {
         Error::Api(problem) => {
             problem.r#type.as_deref() == Some("urn:ietf:params:acme:error:badNonce")
