@@ -2717,7 +2717,7 @@ pub struct PastIssuer {
     /// True if the issuer's key is compromised. Only its recorded certificates are then accepted.
     #[prost(bool, tag = "4")]
     pub compromised: bool,
-    /// The change's deadline, or the time at which an announced root must be withdrawn if that's sooner.
+    /// The change's deadline, or when an announced root must be withdrawn, if that's sooner.
     #[prost(message, optional, tag = "5")]
     pub closes_at: ::core::option::Option<::prost_types::Timestamp>,
     /// True if this was the new root of an aborted rotation. The current root has cross-signed it, so
@@ -2903,7 +2903,7 @@ pub struct Cluster {
     /// Applies to every node whose own policy isn't stricter. Requires feature level 17.
     #[prost(enumeration = "NativePolicy", tag = "371")]
     pub native_limit: i32,
-    /// SHA-256 of a compromised signing key (SPKI) whose rotation was canceled. Requires feature level 18.
+    /// SHA-256 of a leaked signing key (SPKI) whose rotation was canceled. Requires feature level 18.
     #[prost(bytes = "vec", tag = "380")]
     pub leaked_signer: ::prost::alloc::vec::Vec<u8>,
 }

@@ -11,7 +11,7 @@ use crate::{Concealed, DateTime};
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct RootStatus {
-    /// True during a root rotation. The deadline and the other options also apply to `open_issuers`.
+    /// True during a root rotation. The deadline and other options also apply to `open_issuers`.
     pub rotating: bool,
     /// The current issuer: `root`, `intermediate`, or `external CA`.
     pub signer: String,

@@ -53,7 +53,7 @@ pub enum WarningCode {
     StateAppearedLate,
     /// A node's Docker Engine can't run some or all of its containers.
     EngineUnavailable,
-    /// A node's Docker Engine can't join the cluster or restart in it, because `live-restore` is on.
+    /// A node's Docker Engine can't join or restart as a member, because `live-restore` is on.
     EngineLiveRestore,
     /// The Docker Engine's authorization plugins don't apply to cluster requests.
     EngineAuthorizationBypassed,

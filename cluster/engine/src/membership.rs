@@ -21,7 +21,7 @@ use crate::{
 
 /// The warning for an engine that has `live-restore` turned on.
 pub const LIVE_RESTORE_WARNING: &str = "this host's Docker Engine can't join a cluster, or restart \
-    in one, while live-restore is on; if dockerd has the --live-restore flag, remove it and restart the \
+    as a member, while live-restore is on; if dockerd has the --live-restore flag, remove it and restart the \
     engine; otherwise, set \"live-restore\" to false in its daemon.json, and run `systemctl reload \
     docker`";
 

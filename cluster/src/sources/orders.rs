@@ -63,8 +63,8 @@ pub enum OrderLimit {
     #[error("to stay below the CA's limit on failed validations, new orders are blocked until")]
     Failures,
     #[error(
-        "to stay below the CA's limit on certificates for the same names, which the source's \
-         --weekly-limit sets, new orders are blocked until"
+        "to stay below the CA's limit on certificates for the same names (see the source's \
+         --weekly-limit), new orders are blocked until"
     )]
     Certificates,
     #[error(

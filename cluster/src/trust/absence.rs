@@ -161,7 +161,7 @@ fn invalidity_reason(node: &Node, cluster: &Cluster, now: &Timestamp) -> Option<
         && !lists_root(&held.trust_root, SigningCa::current(cluster).root)
         && cluster.rotation().is_none();
     missed
-        .then(|| "it was offline when the root was rotated, or it couldn't switch to it".to_owned())
+        .then(|| "it was offline when the root was rotated, or it couldn't switch roots".to_owned())
 }
 
 #[cfg(test)]

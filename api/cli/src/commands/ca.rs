@@ -212,8 +212,8 @@ async fn change(client: &Client, args: &RotateArgs, body: &RotateRequest) -> Res
         client.post_empty(&format!("{ROUTE}/abort")).await?;
         if was_compromised {
             output::note(
-                "warning: the cluster still trusts the leaked key; to replace it, repeat your \
-                 `waxseal ca rotate --compromised` command with its other flags",
+                "warning: the cluster still trusts the leaked key; to replace it, run `waxseal ca \
+                 rotate --compromised` again with the same flags",
             );
         }
         return output::line(

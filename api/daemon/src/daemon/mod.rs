@@ -250,7 +250,7 @@ impl Daemon {
         if let Some(point) = status::missing_mount::find(&self.context.config.data_root) {
             return Err(ClusterError::Storage(format!(
                 "the data directory is on {}, which is in /etc/fstab but isn't mounted; mount it \
-                 and restart the daemon, or remove its line if you no longer use that disk",
+                 and restart the daemon, or remove its entry if you no longer use that disk",
                 point.display()
             )));
         }

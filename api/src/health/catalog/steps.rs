@@ -156,8 +156,8 @@ fn for_situation(situation: &Situation) -> Vec<String> {
         Situation::NeedsRejoin => owned(&[
             "save the output of waxseal swarm join-token -q worker from a manager that you trust, \
              and run waxseal node rejoin --token-file FILE HOST:PORT here; this node keeps its ID",
-            "if the cluster wasn't recovered and its CA wasn't compromised, this node may be \
-             reaching only an outdated manager, so start the other managers instead",
+            "if the cluster wasn't recovered and its CA wasn't compromised, this node may only \
+             be able to reach an outdated manager, so start the other managers instead",
         ]),
         Situation::MissedDemotion => owned(&[
             "run waxseal status on a remaining manager, because this node was demoted and its data \
