@@ -1,6 +1,6 @@
 //! Converts the node table into input for the root rotation plan.
 
-use std::{num::NonZeroUsize, sync::Arc};
+use std::num::NonZeroUsize;
 
 use time::{Duration, OffsetDateTime};
 use waxseal_ca::{
@@ -21,8 +21,6 @@ use crate::{
 
 /// How long online nodes have to trust an announced root, regardless of the deadline.
 const MIN_ANNOUNCEMENT: Duration = Duration::seconds(30);
-/// How long nodes have to reach a new leader, regardless of the deadline.
-const RECONNECT_TIME: Duration = Duration::seconds(30);
 
 /// Returns all nodes that were ever issued a certificate, and the options of any change in
 /// progress. Nodes without a certificate don't need to rotate, as the new root will sign theirs.
@@ -50,15 +48,6 @@ pub fn rotation_view<'a>(
         window: rotation.and_then(pace).map_or(window, NonZeroUsize::get),
         now,
     };
-    // After a leader change, nodes that are online need time to reconnect.
-    let is_reconnecting = |node: &&Arc<Node>| node.status().state() == NodeState::Unknown;
-    let since = state.nodes().filter(is_reconnecting);
-    let since = since
-        .filter_map(|node| date_time(node.state_since.as_ref()?))
-        .max();
-    if let Some(deadline) = view.rotation.as_mut().and_then(|it| it.deadline.as_mut()) {
-        *deadline = since.map_or(*deadline, |since| (since + RECONNECT_TIME).max(*deadline));
-    }
     if !unprepared_nodes(state, cluster, &view).is_empty() {
         view.window = 0;
     }

@@ -795,13 +795,6 @@ fn options_are_not_inherited_where_they_would_cut_off_nodes_unexpectedly() {
     };
     let mut world = World::new(kind, root.authority(), 1);
     world.start(kind, Ca::new("second", None).authority(), overdue);
-    // A node that is reconnecting to a new leader isn't late yet.
-    world.edit(2, |node| {
-        node.status.as_mut().unwrap().set_state(NodeState::Unknown);
-        node.state_since = Some(timestamp(NOW));
-    });
-    assert_eq!(ending(&mut world, NOW), []);
-    assert_eq!(ending(&mut world, NOW + Duration::MINUTE).len(), 1);
     let third = Ca::new("third", None).authority();
     command(&mut world, Some((kind, third)), request(false));
     assert_eq!(options(&world).deadline, Some(default_deadline(NOW)));

@@ -13,7 +13,9 @@ use waxseal_ca::{
 };
 use waxseal_cluster::{
     Change, SigningCa, TokenSecrets, finish_rotation,
-    objects::{Cluster, MarkForRenewal, QuarantineNodes, RemoveNode, UpdateCluster, command::Op},
+    objects::{
+        Cluster, MarkForRenewal, NodeState, QuarantineNodes, RemoveNode, UpdateCluster, command::Op,
+    },
     plan::rotation_view,
     signing_issuer, timestamp,
     trust::{floor::distrusts_manager, history},
@@ -29,6 +31,8 @@ use crate::{
 
 /// Renewal reason shown in the node records.
 const REASON: &str = "root rotation";
+/// How long nodes have to reach a new leader before it can treat them as late.
+const RECONNECT_TIME: Duration = Duration::from_secs(30);
 const NODES_PER_COMMAND: usize = 1024;
 /// Maximum interval between iterations. A node can become overdue without any state change.
 const MAX_INTERVAL: Duration = Duration::from_secs(10);
@@ -39,6 +43,7 @@ pub(crate) struct Rotation {
     core: Arc<Core>,
     sessions: Arc<Sessions>,
     pace: Pace,
+    leading_since: Instant,
     /// A version of the cluster object, its signing issuer, and the time when a CA expires.
     known: Option<(u64, IssuerInfo, OffsetDateTime)>,
 }
@@ -111,6 +116,7 @@ impl Rotation {
             core,
             sessions,
             pace: Pace::default(),
+            leading_since: Instant::now(),
             known: None,
         }
     }
@@ -157,6 +163,7 @@ impl Rotation {
                 }
                 Ok(())
             }
+            Action::Quarantine(ids) | Action::Evict(ids) if self.may_reconnect(&ids) => Ok(()),
             Action::Quarantine(node_ids) => {
                 tracing::warn!(
                     nodes = ?node_ids,
@@ -178,6 +185,15 @@ impl Rotation {
             }
             Action::Finish => self.finish(cluster, now).await,
         }
+    }
+
+    /// Returns true if one of these nodes may be late only because the cluster had no leader.
+    fn may_reconnect(&self, node_ids: &[String]) -> bool {
+        self.leading_since.elapsed() < RECONNECT_TIME
+            && self.core.read(|state| {
+                let mut nodes = node_ids.iter().filter_map(|id| state.node(id));
+                nodes.any(|node| node.status().state() != NodeState::Down)
+            })
     }
 
     fn removal(&self, node_id: String, now: OffsetDateTime) -> RemoveNode {

@@ -188,3 +188,20 @@ fn a_second_rotation_keeps_the_options_of_the_first() -> Result<()> {
         Ok(())
     })
 }
+
+#[test]
+#[ignore = "slow; run tests/run"]
+fn a_worker_is_not_evicted_because_the_deadline_passed_without_a_leader() -> Result<()> {
+    simulate(|| {
+        let [mut manager, worker] = cluster(1, "")?;
+        worker.host.cut_to(manager.host);
+        (manager.cli).ok_line("ca rotate --deadline 10s --laggards evict --detach")?;
+        thread::sleep(Duration::from_secs(2));
+        manager.kill();
+        thread::sleep(LONG);
+        manager.up()?;
+        thread::sleep(Duration::from_secs(3));
+        worker.host.mend_to(manager.host);
+        recovers(&[&manager, &worker])
+    })
+}
