@@ -203,6 +203,8 @@ impl ValidatedOrder<'_> {
     async fn finalize(&mut self, request: &[u8]) -> Result<String, OrderError> {
         let acme = self.acme;
         let step = Step::new(&acme.0, Stake::Certificate, STEP_TIMEOUT);
+        // Leave time for the issuance, or for finding out that there was none.
+        let requests = Step::new(&acme.0, Stake::Order, STEP_TIMEOUT / 2);
         let (mut is_accepted, mut rejection, mut attempts_left) = (false, None, MAX_FINALIZATIONS);
         loop {
             let status = self.order.refresh().await.map(|state| state.status);
@@ -223,7 +225,7 @@ impl ValidatedOrder<'_> {
                         is_accepted = true;
                         continue;
                     };
-                    let delay = step.retry_delay(&error, Stake::Order);
+                    let delay = requests.retry_delay(&error);
                     let error = acme.order_error(error, false);
                     attempts_left = match (error.retry_after, delay) {
                         (_, Some(_)) => attempts_left,

@@ -51,20 +51,20 @@ impl<'a> Step<'a> {
         let pause = match result {
             Ok(Some(value)) => return Ok(Some(value)),
             Ok(None) => self.interval(),
-            Err(error) => self.retry_delay(&error, self.stake).ok_or(error)?,
+            Err(error) => self.retry_delay(&error).ok_or(error)?,
         };
         sleep(pause).await;
         Ok(None)
     }
 
     /// Returns how long to wait after the last request failed, or `None` to give up.
-    pub(super) fn retry_delay(&self, error: &Error, stake: Stake) -> Option<Duration> {
+    pub(super) fn retry_delay(&self, error: &Error) -> Option<Duration> {
         let (last, elapsed) = (self.transport.last_response(), self.started.elapsed());
         let fits = |delay: &Duration| elapsed + *delay < self.limit;
         let requested = last
             .retry_after
             .map(|delay| delay.max(self.usual_interval()));
-        match stake {
+        match self.stake {
             // Retry even after a malformed response, to avoid losing a certificate.
             Stake::Certificate if !matches!(error, Error::Api(_)) || is_temporary(error, last) => {
                 Some(requested.filter(fits).unwrap_or(self.interval()))
