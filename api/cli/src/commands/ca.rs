@@ -309,7 +309,7 @@ pub(crate) async fn replace_root(
     let limit = SystemClock.now() + Duration::from_secs(LEAK_DEADLINE_SECS);
     let hurries = compromised && status.rotating && deadline.is_none_or(|at| at > limit);
     let waits = !compromised && !status.compromised && deadline.is_some();
-    if is_due || hurries || (compromised && status.rotating && !status.compromised) {
+    if is_due || (status.rotating && (hurries || waits || (compromised && !status.compromised))) {
         let body = RotateRequest {
             running: !is_due,
             compromised,

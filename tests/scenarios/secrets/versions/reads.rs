@@ -69,7 +69,7 @@ fn safe_update_warns(cli: &Cli) -> Result<()> {
         "warning: service never hasn't read version 2 of key",
         "warning: service startup hasn't read version 2 of key",
         "can't tell whether service opener has read",
-        "add --safe and --replace to `waxseal secret update`",
+        "`waxseal secret update` with --safe, --replace",
     ] {
         ensure!(err.contains(expected), "{err}");
     }

@@ -30,8 +30,8 @@ pub(super) fn messages(kind: Kind, found: &Versions) -> Vec<String> {
         .values()
         .any(|status| *status == ReadStatus::Unread);
     let fixes = format!(
-        "hint: to test the value now, send {} again: add --safe and --replace to `waxseal {} \
-         update`, and keep its other flags; for future updates, add the service label \
+        "hint: to test the value now, send {} again by running `waxseal {} update` with \
+         --safe, --replace, and your other flags; for future updates, add the service label \
          waxseal.secrets=rolling, or waxseal.secrets.signal=HUP if the program reloads on that \
          signal",
         shown(&found.name),
@@ -66,7 +66,9 @@ mod tests {
         };
         assert!(b.starts_with("warning: service b hasn't read version 2 of pw"));
         assert!(
-            fixes.contains("send pw again: add --safe and --replace to `waxseal secret update`")
+            fixes.contains(
+                "send pw again by running `waxseal secret update` with --safe, --replace"
+            )
         );
         assert!(c.starts_with("note: Waxseal can't tell whether service c"));
     }
