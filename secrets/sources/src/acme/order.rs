@@ -5,7 +5,7 @@ use std::time::Duration;
 use http::StatusCode;
 use instant_acme::{Error, Identifier, NewOrder, Order, OrderStatus};
 use time::OffsetDateTime;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use waxseal_ca::{
     Clock,
     x509::server::{ServerCertificate, ServerKey},
@@ -23,6 +23,8 @@ use crate::FetchError;
 const STEP_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 /// Time limit for a busy CA to accept a new order.
 const START_TIMEOUT: Duration = Duration::from_secs(2 * 60);
+/// How long an order can still look ready after a failed request that did cause an issuance.
+const MAX_STATUS_LAG: Duration = Duration::from_secs(2 * 60);
 /// How often the CA may reject the request for the certificate, not counting temporary errors.
 const MAX_FINALIZATIONS: usize = 3;
 /// With a larger difference, the leader would reject the certificate or renew it at the wrong time.
@@ -206,6 +208,7 @@ impl ValidatedOrder<'_> {
         // Leave time for the issuance, or for finding out that there was none.
         let requests = Step::new(&acme.0, Stake::Order, STEP_TIMEOUT / 2);
         let (mut is_accepted, mut rejection, mut attempts_left) = (false, None, MAX_FINALIZATIONS);
+        let mut uncertain_until = Instant::now();
         loop {
             let status = self.order.refresh().await.map(|state| state.status);
             let result = match status {
@@ -217,6 +220,11 @@ impl ValidatedOrder<'_> {
                     ));
                     return Err(rejection.unwrap_or(error.into()));
                 }
+                Ok(OrderStatus::Ready)
+                    if attempts_left == 0 && Instant::now() < uncertain_until =>
+                {
+                    Ok(None)
+                }
                 Ok(OrderStatus::Ready) if !is_accepted => {
                     if let Some(last) = rejection.take_if(|_| attempts_left == 0) {
                         return Err(last);
@@ -225,6 +233,9 @@ impl ValidatedOrder<'_> {
                         is_accepted = true;
                         continue;
                     };
+                    if !acme.0.last_response().status.is_client_error() {
+                        uncertain_until = Instant::now() + MAX_STATUS_LAG;
+                    }
                     let delay = requests.retry_delay(&error);
                     let error = acme.order_error(error, false);
                     attempts_left = match (error.retry_after, delay) {

@@ -64,6 +64,10 @@ impl<'a> Step<'a> {
         let requested = last
             .retry_after
             .map(|delay| delay.max(self.usual_interval()));
+        // A CA that limits the rate without naming a delay gets fewer and fewer requests.
+        let is_limited = last.status == StatusCode::TOO_MANY_REQUESTS;
+        let backoff = elapsed.clamp(MAX_POLL_INTERVAL, MAX_REQUESTED_INTERVAL);
+        let requested = requested.or(is_limited.then_some(backoff));
         match self.stake {
             // Retry even after a malformed response, to avoid losing a certificate.
             Stake::Certificate if !matches!(error, Error::Api(_)) || is_temporary(error, last) => {
@@ -72,10 +76,7 @@ impl<'a> Step<'a> {
             _ if !is_temporary(error, last) => None,
             // Retry only if the CA reported that it's busy. The delay doubles to limit the number
             // of requests.
-            Stake::Nothing => (requested
-                .or((last.status == StatusCode::TOO_MANY_REQUESTS).then_some(MAX_POLL_INTERVAL)))
-            .map(|delay| delay.max(elapsed))
-            .filter(fits),
+            Stake::Nothing => requested.map(|delay| delay.max(elapsed)).filter(fits),
             _ => Some(requested.unwrap_or(self.usual_interval())).filter(fits),
         }
     }

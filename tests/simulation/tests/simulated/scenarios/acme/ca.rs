@@ -40,6 +40,8 @@ pub(super) enum Behavior {
     LosesResponses,
     /// Rejects the first requests for every path with this status, and asks for a short pause.
     Busy(u16),
+    /// Issues but responds with status 504, and then shows the order as ready for a few requests.
+    Lags,
 }
 
 #[derive(Default)]
@@ -165,6 +167,22 @@ impl Records {
                 return Ok((status, problem("rateLimited", "busy")));
             }
         }
+        if self.behavior == Behavior::Lags
+            && number(1).is_some()
+            && self.progress[order].is_finalized
+        {
+            let count = self.requests.entry(format!("lag {order}")).or_default();
+            *count += 1;
+            match parts[0] {
+                "finalize" => return Ok((403, problem("orderNotReady", "it is valid"))),
+                "order" if *count < 12 => {
+                    let mut outdated = self.order(order);
+                    outdated["status"] = json!("ready");
+                    return Ok((200, outdated));
+                }
+                _ => {}
+            }
+        }
         let body = match parts[0] {
             "directory" => json!({
                 "newNonce": format!("{URL}/empty"),
@@ -211,6 +229,9 @@ impl Records {
                     self.progress[order].certificate = self.issued.last().cloned();
                 }
                 self.progress[order].is_finalized = true;
+                if self.behavior == Behavior::Lags {
+                    return Ok((504, json!("timeout")));
+                }
                 self.order(order)
             }
             _ if self.behavior == Behavior::WithholdsCertificates => {

@@ -359,8 +359,10 @@ fn a_forced_refresh_replaces_every_certificate_however_long_that_takes() -> Resu
 fn a_busy_ca_ends_no_order_and_loses_no_certificate() -> Result<()> {
     simulate(|| {
         let (nodes, ca) = with_certificate()?;
-        for (count, status) in [(2, 503), (3, 429)] {
-            ca.records().start_over(Behavior::Busy(status));
+        for (count, behavior) in
+            (2..).zip([Behavior::Busy(503), Behavior::Busy(429), Behavior::Lags])
+        {
+            ca.records().start_over(behavior);
             nodes[0].cli.ok_line("secret refresh --force --wait site")?;
             serves(&nodes, &ca, count)?;
             ensure!(ca.records().orders.len() == count, "an order was repeated");
