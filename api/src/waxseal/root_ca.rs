@@ -20,7 +20,7 @@ use waxseal_cluster::{
     objects::{Cluster as ClusterObject, Laggards, PastIssuer, RootCa},
     plan::{rotation_view, unprepared_nodes},
     signing_certificate,
-    trust::{admission::blockers, ca_change, change_policy, expiry::ClusterCa},
+    trust::{absence::lockout, admission::blockers, ca_change, change_policy, expiry::ClusterCa},
 };
 
 pub(crate) use self::commands::rotate_to;
@@ -87,15 +87,16 @@ fn status_of(state: &waxseal_cluster::State, now: OffsetDateTime) -> Option<Root
     let plan = rotation::plan(&view);
     let unprepared = unprepared_nodes(state, cluster, &view);
     let members = view.members.iter();
-    let names: Vec<(String, String)> = members
+    let names: Vec<_> = members
         .filter_map(|member| state.node(member.node_id))
         .map(|node| {
             let error = node.certificate().status().err.clone();
-            (waxseal_cluster::hostname(node).to_owned(), error)
+            let step = lockout(state, node, now).and_then(|it| it.step);
+            (waxseal_cluster::hostname(node).to_owned(), error, step)
         })
         .collect();
     let nodes = view.members.iter().zip(&plan.progress).zip(names).map(
-        |((member, progress), (hostname, error))| {
+        |((member, progress), (hostname, error, step))| {
             let context = NodeContext {
                 rotating: cluster.rotation().is_some(),
                 progress: *progress,
@@ -103,7 +104,9 @@ fn status_of(state: &waxseal_cluster::State, now: OffsetDateTime) -> Option<Root
                 error: &error,
                 now,
             };
-            node_of(member, &context, hostname)
+            let mut node = node_of(member, &context, hostname);
+            node.reason = step.unwrap_or(node.reason);
+            node
         },
     );
     let nodes = nodes.collect();

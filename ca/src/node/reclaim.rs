@@ -354,7 +354,7 @@ pub enum ReclaimRefusal {
     UnknownIssuer,
     /// The issuer's key is compromised.
     #[error(
-        "the node's previous certificate cannot be trusted because its root was marked as \
+        "the node's previous certificate cannot be trusted because its CA was marked as \
          compromised; run `waxseal node rejoin` on a worker, or run `docker swarm leave --force` \
          on a manager and join again"
     )]

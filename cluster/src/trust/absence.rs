@@ -41,16 +41,20 @@ pub fn lockout(state: &State, node: &Node, now: OffsetDateTime) -> Option<Lockou
         .cluster()
         .filter(|_| node_state(node) != NodeState::Ready)?;
     let chain = chain_from_pem(&node.certificate().certificate).unwrap_or_default();
-    let is_retired = peer_identity(&chain).is_ok_and(|identity| {
-        let admission = admit(
-            state,
-            &cluster.id,
-            (&identity).into(),
-            Call::Certificate,
-            now,
-        );
-        admission == Admission::Reject(Rejection::RetiredIssuer)
-    });
+    let record = state.certificate(&node.certificate().serial);
+    let status = record.map(|record| certificate_statuses(state, now)(record));
+    // A certificate from a previous root is rejected in the handshake, before `admit` sees it.
+    let is_retired = status == Some(CertificateStatus::Superseded)
+        || peer_identity(&chain).is_ok_and(|identity| {
+            let admission = admit(
+                state,
+                &cluster.id,
+                (&identity).into(),
+                Call::Certificate,
+                now,
+            );
+            admission == Admission::Reject(Rejection::RetiredIssuer)
+        });
     let reason = invalidity_reason(node, cluster, &timestamp(now))
         .or(is_retired.then(|| "it was offline when its issuer was replaced".to_owned()))?;
     let foresee = |leaf| with_view(state, None, now, |view| foresee_reclaim(leaf, view, now));
@@ -58,8 +62,7 @@ pub fn lockout(state: &State, node: &Node, now: OffsetDateTime) -> Option<Lockou
     let step = match chain.first().and_then(foresee) {
         _ if !is_waxseal_node(node) => {
             // An engine that has renewed can still learn the new root for a while.
-            let record = state.certificate(&node.certificate().serial);
-            let start = match record.map(|record| certificate_statuses(state, now)(record)) {
+            let start = match status {
                 Some(CertificateStatus::Valid) => "start it, and if it doesn't reconnect,",
                 _ => "a Docker Engine cannot rejoin automatically, so",
             };

@@ -257,7 +257,7 @@ async fn adjust(
 fn active_rotation(cluster: &ClusterObject) -> Result<&RootRotation, ApiError> {
     cluster.rotation().ok_or_else(|| {
         ApiError::rpc(Code::FailedPrecondition, "no root rotation is in progress")
-            .hint("see `waxseal ca status`")
+            .hint("see `waxseal ca status`; to undo a change of the intermediate, install the previous one again")
     })
 }
 
