@@ -12,7 +12,7 @@ use waxseal_cluster::{
     plan::nodes_without_newest_keys,
     trust::{
         admission::{Blocker, blockers},
-        ca_change::verifier_of,
+        ca_change::{is_signer_leaked, verifier_of},
         change_policy, keys,
         unlock_key::{self, name_or_id},
     },
@@ -52,7 +52,12 @@ pub(super) fn check(inputs: &Inputs, state: &State, findings: &mut Vec<Finding>)
         let found = finding(Code::BackupOutdated, reason.to_string());
         findings.push(with_backup_command(state, for_production(inputs, found)));
     }
-    findings.extend(exposed_keys(state).map(|found| for_production(inputs, found)));
+    let leak = exposed_keys(state).or_else(|| {
+        let text = "the signing key is marked as compromised, but no rotation is replacing it";
+        (cluster.rotation().is_none() && is_signer_leaked(cluster))
+            .then(|| finding(Code::NodeCaCompromised, text))
+    });
+    findings.extend(leak.map(|found| for_production(inputs, found)));
     if keys::unfinished_rotation(state) != KeyRotation::None {
         let text = "`waxseal swarm rotate-keys` hasn't finished, so some old keys are still in use";
         findings.push(finding(Code::KeyRotationUnfinished, text));

@@ -39,8 +39,8 @@ use crate::{
     },
 };
 
-const LEAKED_SIGNER: &str = "the signing key is marked as compromised, but its rotation was \
-    canceled; replace it with `waxseal ca rotate`";
+const LEAKED_SIGNER: &str = "the signing key is marked as compromised; replace it with \
+    `waxseal ca rotate`, and add --cert and --key if you use your own CA";
 
 pub(crate) fn routes() -> Routes {
     Routes::new()

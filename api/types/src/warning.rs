@@ -125,6 +125,8 @@ pub enum WarningCode {
     NodeCaExpiring,
     /// The CA for nodes signs certificates that some TLS clients, such as Docker Engine, reject.
     NodeCaRejected,
+    /// The key of the CA for nodes is marked as compromised, and no rotation is replacing it.
+    NodeCaCompromised,
     /// The CA certificate for users has expired or expires soon.
     UserCaExpiring,
     /// The managers won't accept these returning nodes until an administrator approves them.
@@ -365,6 +367,7 @@ mod tests {
         (WarningCode::ExternalCaFailing, "external_ca_failing"),
         (WarningCode::NodeCaExpiring, "node_ca_expiring"),
         (WarningCode::NodeCaRejected, "node_ca_rejected"),
+        (WarningCode::NodeCaCompromised, "node_ca_compromised"),
         (WarningCode::UserCaExpiring, "user_ca_expiring"),
         (WarningCode::NodesAwaitApproval, "nodes_await_approval"),
         (

@@ -21,7 +21,7 @@ use super::{
 use crate::{
     ISSUERS_LEVEL, RELEASE_0_5_LEVEL, REVOCATION_LEVEL, ROOTS_LEVEL, ROTATION_LEVEL, Refusal,
     TRUST_LEVEL, node_name,
-    objects::{Cluster, Node, NodeRole, NodeState, nodes::is_uncertified},
+    objects::{Cluster, KeyRotation, Node, NodeRole, NodeState, nodes::is_uncertified},
     reported_feature_level, timestamp,
 };
 
@@ -128,8 +128,11 @@ pub fn verifier_of(node: &Node) -> Option<Verifier> {
 
 /// Returns true if the operator has reported that the currently trusted key is compromised.
 pub fn is_signer_leaked(cluster: &Cluster) -> bool {
+    // `rotate-keys --compromised` retires the operator's own CA, but can't replace it.
+    let ledger = (cluster.key_ledger.iter()).filter(|it| it.rotation() == KeyRotation::Compromised);
+    let mut leaked = (ledger.flat_map(|it| &it.retired)).chain([&cluster.leaked_signer]);
     cluster.rotation().is_some_and(|it| it.compromised)
-        || signer_key(cluster).is_some_and(|key| cluster.leaked_signer == key.as_bytes())
+        || signer_key(cluster).is_some_and(|key| leaked.any(|it| it == key.as_bytes()))
 }
 
 fn signer_key(cluster: &Cluster) -> Option<PublicKeyDigest> {

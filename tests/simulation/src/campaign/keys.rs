@@ -23,6 +23,7 @@ pub(super) struct KeyFindings {
     pub(super) exposure: Expected,
     /// True if a key that a restore keeps was rotated. The rotation can end after a later backup.
     has_rotated: bool,
+    has_reported_leak: bool,
 }
 
 impl KeyFindings {
@@ -54,6 +55,7 @@ impl Cluster {
             Step::Rotate(Key::ServiceCa | Key::Jwt | Key::Network | Key::Sealing | Key::Login) => {
                 self.key_findings.has_rotated = true;
             }
+            Step::Rotate(Key::CompromisedNodeCa) => self.key_findings.has_reported_leak = true,
             _ => {}
         }
     }
@@ -69,6 +71,8 @@ impl Cluster {
             Code::KeysExposed => keys.exposure,
             // The clients also record backups, so this finding can clear at any time.
             Code::BackupOutdated if may_be_outdated => Expected::Maybe,
+            // The operator may have canceled the rotation.
+            Code::NodeCaCompromised if keys.has_reported_leak => Expected::Maybe,
             _ => Expected::Never,
         }
     }

@@ -140,9 +140,16 @@ fn preview(status: &ClusterKeys) -> Vec<String> {
     } else {
         "wait for these offline nodes"
     };
+    // Only a new CA for nodes waits for offline nodes or cuts them off.
+    let keeps_ca = (status.keys.iter()).any(|key| key.name == "node_ca" && key.imported);
+    let offline_nodes = if keeps_ca {
+        &Vec::new()
+    } else {
+        &status.offline_nodes
+    };
     for (names, action) in [
         (&status.users, "invalidate the contexts of these users"),
-        (&status.offline_nodes, offline),
+        (offline_nodes, offline),
         (
             &status.former_managers,
             "give new certificates and network keys to these former managers, unless you remove \

@@ -69,7 +69,8 @@ fn recover_from_theft(init: &str, replacement: Option<&str>) -> Result<()> {
             let step = "ca rotate --compromised --cert FILE --key FILE";
             let found = doctor.finds(Code::KeysExposed, Warning, "cluster", step)?;
             ensure!(!found.finding.fix.contains("rotate-keys"));
-            run_past_deadline(&manager, &format!("ca rotate --compromised {flags}"))?;
+            // The cluster already knows about the leak, so the operator can forget that flag.
+            run_past_deadline(&manager, &format!("ca rotate {flags}"))?;
             found.clears()?;
         }
     }
@@ -203,5 +204,37 @@ fn a_worker_is_not_evicted_because_the_deadline_passed_without_a_leader() -> Res
         thread::sleep(Duration::from_secs(3));
         worker.host.mend_to(manager.host);
         recovers(&[&manager, &worker])
+    })
+}
+
+#[test]
+fn a_canceled_rotation_leaves_a_finding_about_the_leaked_key() -> Result<()> {
+    simulate(|| {
+        let [manager, mut worker] = cluster(1, "")?;
+        worker.power_off();
+        manager.cli.ok_line("ca rotate --compromised --detach")?;
+        manager.cli.ok_line("ca rotate --abort")?;
+        let doctor = Doctor::on(&manager);
+        let found = doctor.finds(Code::NodeCaCompromised, Warning, "cluster", "ca rotate")?;
+        run_past_deadline(&manager, "ca rotate")?;
+        found.clears()
+    })
+}
+
+#[test]
+#[ignore = "slow; run tests/run"]
+fn a_manager_that_missed_the_deadline_is_told_to_join_again() -> Result<()> {
+    simulate(|| {
+        let (first, second) = intermediates()?;
+        let [a, _b, mut c] = cluster(3, &first)?;
+        c.power_off();
+        (a.cli).ok_line(&format!("ca rotate --compromised --deadline 1s {second}"))?;
+        c.up()?;
+        eventually("the manager knows that it's rejected", LONG, || {
+            let said = c.cli.run(&["status"])?.out();
+            ensure!(said.contains("the managers reject this node"), "{said}");
+            ensure!(!said.contains("--force-new-cluster"), "{said}");
+            Ok(())
+        })
     })
 }
