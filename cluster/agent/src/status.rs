@@ -103,6 +103,8 @@ pub struct RenewalStatus {
     pub rejoin_reason: Option<&'static str>,
     /// True if the last attempt failed because the cluster has no record of this node.
     pub is_unknown_node: bool,
-    /// True if the last attempt failed because this node and the manager don't share a trusted CA.
-    pub needs_token: bool,
+    /// True if the last attempt failed because this node couldn't verify the manager.
+    pub distrusts_manager: bool,
+    /// True if the last attempt failed because the leader doesn't trust the certificate's issuer.
+    pub is_issuer_rejected: bool,
 }

@@ -85,13 +85,14 @@ impl RenewError {
         )
     }
 
-    fn needs_token(&self) -> bool {
-        use RejoinError::{Behind, Call, Path, Unproven};
-        match self {
-            RenewError::Rejoin(Path(_) | Behind(_) | Unproven(_)) => true,
-            RenewError::Rejoin(Call(status)) => Reason::of(status) == Some(Reason::UntrustedIssuer),
-            _ => false,
-        }
+    fn distrusts_manager(&self) -> bool {
+        use RejoinError::{Behind, Path, Unproven};
+        matches!(self, RenewError::Rejoin(Path(_) | Behind(_) | Unproven(_)))
+    }
+
+    fn is_issuer_rejected(&self) -> bool {
+        matches!(self, RenewError::Rejoin(RejoinError::Call(status))
+            if Reason::of(status) == Some(Reason::UntrustedIssuer))
     }
 
     /// Returns true if a certificate was rejected, in which case an ordinary renewal can't succeed.
@@ -140,7 +141,8 @@ pub(crate) async fn run_renewals(context: Arc<AgentContext>) {
                     status.renewal.error = Some(error.to_string());
                 }
                 status.renewal.is_unknown_node = error.is_unknown_node();
-                status.renewal.needs_token = error.needs_token();
+                status.renewal.distrusts_manager = error.distrusts_manager();
+                status.renewal.is_issuer_rejected = error.is_issuer_rejected();
             });
             // No leader can be elected if every manager's certificate is expired or not yet valid.
             if error.is_isolated(failures)

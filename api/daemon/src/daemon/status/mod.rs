@@ -503,7 +503,9 @@ fn refusal(manager: Option<&Manager>, agent: Option<&AgentStatus>) -> Option<Str
         // A node whose certificate has merely expired can still rejoin.
         Some(agent) if agent.renewal.rejoin_reason.is_some() => {
             let error = agent.renewal.error.clone();
-            error.filter(|_| agent.renewal.is_unknown_node)
+            // A worker whose issuer is rejected can still rejoin with a token.
+            let is_cut_off = agent.renewal.is_issuer_rejected && manager.is_some();
+            error.filter(|_| agent.renewal.is_unknown_node || is_cut_off)
         }
         Some(AgentStatus {
             session:

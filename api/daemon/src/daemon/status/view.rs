@@ -74,7 +74,10 @@ impl View {
         let needs_rejoin = |status: &waxseal_agent::AgentStatus| match status.session {
             SessionStatus::Registered { .. } => false,
             SessionStatus::Failing { is_ahead: true, .. } => true,
-            _ => status.renewal.error.is_some() && status.renewal.needs_token,
+            _ => {
+                status.renewal.error.is_some()
+                    && (status.renewal.distrusts_manager || status.renewal.is_issuer_rejected)
+            }
         };
         self.agent.iter().any(|it| needs_rejoin(&it.borrow())) && !self.is_manager()
     }
