@@ -54,6 +54,7 @@ const READ_ONLY: &[(&str, &str, &str)] = &[
     ),
     ("network ls", "", "front"),
     ("network mtu", "", "1500"),
+    ("node address", "", "2377"),
     ("node inspect", "", "$NODE"),
     ("node ls", "", "leader"),
     ("node ps", "", "web.1"),
