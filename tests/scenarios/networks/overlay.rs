@@ -146,8 +146,9 @@ fn services_reach_each_other_whatever_happens_to_managers_and_engines() -> Resul
         swarm.docker().ok(&["swarm", "ca", "--rotate", "--quiet"])?;
         let third = create(&swarm, "third", "8083")?;
         meet(&third, "third")?;
-        // 3. Restart an engine.
+        // 3. Reboot a worker.
         swarm.engines[1].stop()?;
+        swarm.switch.reboot_stock_worker(swarm.host(1))?;
         swarm.engines[1].up()?;
         for name in ["first", "second", "third"] {
             let containers = swarm.containers(name, 2)?;

@@ -56,6 +56,7 @@ fn a_dead_worker_does_not_delay_a_move_and_can_return_later() -> Result<()> {
         for (name, direction) in [("a", Move::Run), ("b", Move::Back), ("c", Move::Run)] {
             move_intact(&mut swarm, direction, name)?;
         }
+        swarm.switch.reboot_stock_worker(2)?;
         swarm.engines[2].up()?;
         node_is(&swarm, 2, "Ready")?;
         runs(swarm.docker(), "all", 3)

@@ -96,6 +96,19 @@ impl Switch {
         Ok(host.address)
     }
 
+    /// Drops the overlay interfaces of a host whose engine is stopped, as a reboot does.
+    ///
+    /// Use this only for a stock worker. It has no daemon that removes the interfaces that Docker
+    /// sometimes leaves behind, so its operator has to do that or reboot.
+    ///
+    /// # Errors
+    /// Fails if an interface can't be deleted.
+    pub fn reboot_stock_worker(&self, host: u8) -> Result<()> {
+        let script = "for name in $(ip -brief link show type vxlan | grep -o '^vx-[^ @]*'); do \
+                      ip link delete $name; done";
+        self.space(host).shell(script).map(drop)
+    }
+
     /// Silently drops all traffic from `from` to `to`, as if a cable were cut.
     ///
     /// # Errors
