@@ -53,7 +53,9 @@ impl Snapshot {
             }
         }
         // Inspecting a network returns the local engine's copy, so use the cluster's list.
-        for network in list(api, "networks")? {
+        for mut network in list(api, "networks")? {
+            // Engine 29 omits this field, which is always null for earlier engines and Waxseal.
+            network["Containers"] = network["Containers"].take();
             if network["Scope"] == "swarm" {
                 objects.insert(("networks", text(&network["Id"]).into()), network);
             }

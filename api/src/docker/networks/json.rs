@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 
 use schemars::JsonSchema;
 use serde::Serialize;
-use serde_json::json;
 use waxseal_cluster::{
     State, is_final,
     networks::SubnetUsage,
@@ -56,8 +55,7 @@ pub(super) struct NetworkJson {
     config_only: bool,
     /// Always `null` or empty, because only engines track containers.
     #[schemars(with = "Option<BTreeMap<String, serde_json::Value>>")]
-    #[serde(skip_serializing_if = "Option::is_none")]
-    containers: Option<serde_json::Value>,
+    containers: Option<BTreeMap<String, ()>>,
     options: Option<BTreeMap<String, String>>,
     labels: Option<Labels>,
     #[serde(flatten)]
@@ -202,12 +200,7 @@ impl NetworkJson {
                 network: spec.config_from,
             },
             config_only: false,
-            // Engine 29 omits the field from lists.
-            containers: if version.is_engine_29() {
-                details.as_ref().map(|_| json!({}))
-            } else {
-                Some(json!(null))
-            },
+            containers: (details.is_some() && version.is_engine_29()).then(BTreeMap::new),
             options: some(driver.options),
             labels: some(annotations.labels),
             details,
@@ -241,7 +234,7 @@ impl NetworkJson {
             ingress: false,
             config_from: ConfigFromJson::default(),
             config_only: false,
-            containers: Some(if is_local { json!({}) } else { json!(null) }),
+            containers: is_local.then(BTreeMap::new),
             options: is_local.then(BTreeMap::new),
             labels: Some(if is_local {
                 Labels::new()
