@@ -26,6 +26,7 @@ const WITHOUT_COMMIT: &[&str] = &[
     "POST /swarm/join",
     "POST /swarm/leave",
     "POST /swarm/unlock",
+    "POST /waxseal/v1/addresses",
     "POST /waxseal/v1/backup",
     "POST /waxseal/v1/ca/plan",
     "POST /waxseal/v1/managers/peer",
