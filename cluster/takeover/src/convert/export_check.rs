@@ -113,6 +113,10 @@ fn check_ca(state: &State, cluster: &Cluster, now: OffsetDateTime, findings: &mu
         let problem = format!("Docker's managers can't use the swarm's root CA: {objection}");
         findings.block("root-unusable", "", &problem, rotate);
     }
+    if waxseal_cluster::trust::ca_change::is_signer_leaked(cluster) {
+        let problem = "the CA's key is marked as compromised, and Docker doesn't keep that mark";
+        findings.notice("root-compromised", "", problem, rotate);
+    }
     let mut workers = state.nodes().filter(|node| node.role() == NodeRole::Worker);
     if cluster.past_issuers.iter().any(|issuer| !issuer.target)
         && workers.any(|node| is_waxseal_node(node))

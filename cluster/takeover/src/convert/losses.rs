@@ -112,7 +112,7 @@ fn effect(kind: Option<Kind>, field: u32) -> Option<Effect> {
         (Some(Cluster), 100..=102 | 110 | 111 | 130 | 195 | 200 | 201 | 210 | 220 | 250 | 321) => {
             Effect::None
         }
-        (Some(Cluster), 131 | 150 | 170 | 171 | 190 | 340 | 360) => Effect::Checked,
+        (Some(Cluster), 131 | 150 | 170 | 171 | 190 | 340 | 360 | 380) => Effect::Checked,
         (Some(Cluster), 140) => Effect::Lost(
             "return-window",
             "Docker doesn't let nodes rejoin automatically, so the return window is dropped",
