@@ -95,7 +95,8 @@ pub fn lockout(state: &State, node: &Node, now: OffsetDateTime) -> Option<Lockou
                  --force {id}`, then run `waxseal swarm leave --force` on it and join it again"
             ))
         }
-        None => Some("start it, and run `waxseal status` on it to see whether it can rejoin".to_owned()),
+        // Without the certificate, the managers' decision is unknown.
+        None => return None,
     };
     Some(Lockout { reason, step })
 }
@@ -251,11 +252,7 @@ mod tests {
             assert!(engine.contains(why), "{engine}");
             assert!(engine.contains("docker swarm leave"), "{engine}");
             let ours = message(&down(&[("Waxseal", "host")], trust, not_after));
-            assert!(
-                ours.contains(why) && ours.contains("whether it can rejoin"),
-                "{ours}"
-            );
-            assert!(!ours.contains("leave"), "{ours}");
+            assert_eq!(ours, "");
         }
     }
 
