@@ -243,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn engines_have_to_join_again_and_an_unknown_certificate_gets_no_promise() {
+    fn engines_have_to_join_again_and_an_unknown_certificate_gets_no_message() {
         for (trust, not_after, why) in [
             (&b"present"[..], 10, "expired on 1970-01-01"),
             (b"former", 2_000, "offline when the root was rotated"),
