@@ -23,7 +23,7 @@ use rustls::{
     Error, NamedGroup, PeerMisbehaved, ProtocolVersion,
     crypto::{
         ActiveKeyExchange, CompletedKeyExchange, CryptoProvider, SharedSecret, SupportedKxGroup,
-        ring::{default_provider, kx_group::X25519},
+        ring::kx_group::X25519,
     },
     ffdhe_groups::FfdheGroup,
 };
@@ -39,10 +39,17 @@ const INVALID_SHARE: Error = Error::PeerMisbehaved(PeerMisbehaved::InvalidKeySha
 /// Returns the provider for every TLS connection. It prefers [`X25519MlKem768`], and keeps ring's
 /// groups for older peers.
 pub fn provider() -> CryptoProvider {
-    let mut provider = default_provider();
+    let mut provider = classical_provider();
     provider.kx_groups.insert(0, &X25519MlKem768);
     provider.signature_verification_algorithms = signatures::TLS_ALGORITHMS;
     provider
+}
+
+/// Returns ring's unmodified provider, which has no post-quantum key exchange. Connections use
+/// [`provider`] instead, except in tests that need an older peer.
+#[expect(deprecated, reason = "`provider` adds the post-quantum group")]
+pub fn classical_provider() -> CryptoProvider {
+    rustls::crypto::ring::default_provider()
 }
 
 /// The hybrid group, which stays secure as long as either of its parts does.

@@ -280,7 +280,7 @@ fn an_expired_root_is_refused_by_both_sides() {
 
 /// Returns a client that presents the node's chain and doesn't verify the server.
 fn unverifying_client(node: &Arc<LiveTls>) -> Arc<ClientConfig> {
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(waxseal_key_exchange::classical_provider());
     let config = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .unwrap()
@@ -367,7 +367,7 @@ fn tls_1_2_only_by_option_and_alpn_never_required() {
     let world = World::new();
     let worker = world.node("w", Role::Worker);
     let old_client = |versions: &[&'static rustls::SupportedProtocolVersion]| {
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = Arc::new(waxseal_key_exchange::classical_provider());
         let config = ClientConfig::builder_with_provider(provider)
             .with_protocol_versions(versions)
             .unwrap()

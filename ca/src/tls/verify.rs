@@ -21,7 +21,7 @@ use crate::x509::root::TrustBundle;
 
 /// Handshake signature algorithms, which include everything that ring can verify.
 pub(super) static HANDSHAKE: LazyLock<WebPkiSupportedAlgorithms> =
-    LazyLock::new(|| rustls::crypto::ring::default_provider().signature_verification_algorithms);
+    LazyLock::new(|| waxseal_key_exchange::classical_provider().signature_verification_algorithms);
 
 /// Methods shared by all verifiers. They check that the certificate's key signed the handshake.
 macro_rules! handshake_signatures {

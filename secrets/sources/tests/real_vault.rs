@@ -169,7 +169,7 @@ impl Server {
             .stdout(Stdio::null())
             .spawn()
             .expect("Vault is missing; run tests/identity/install");
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = Arc::new(waxseal_key_exchange::classical_provider());
         let tls = rustls::ClientConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
             .unwrap()

@@ -244,7 +244,7 @@ fn webpki(chain: &[CertificateDer<'static>], root: &str, now: OffsetDateTime) ->
     }
     let (roots, ring) = (
         Arc::new(roots),
-        Arc::new(rustls::crypto::ring::default_provider()),
+        Arc::new(waxseal_key_exchange::classical_provider()),
     );
     let now = UnixTime::since_unix_epoch(Duration::from_secs(now.unix_timestamp().try_into()?));
     let (leaf, between) = chain.split_first().context("a leaf")?;

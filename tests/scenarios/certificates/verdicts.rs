@@ -17,7 +17,6 @@ use std::{
 use anyhow::{Context, Result, anyhow, ensure};
 use rustls::{
     ServerConfig, ServerConnection, StreamOwned,
-    crypto::ring::default_provider,
     pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject},
 };
 use waxseal_ca::{
@@ -311,10 +310,11 @@ impl Ca {
     fn try_docker(&self, programs: &[PathBuf]) -> Result<Result<()>> {
         let chain = CertificateDer::pem_file_iter(self.dir.join("leaf.pem"))?;
         let key = PrivateKeyDer::from_pem_file(self.dir.join("leaf.key"))?;
-        let config = ServerConfig::builder_with_provider(default_provider().into())
-            .with_safe_default_protocol_versions()?
-            .with_no_client_auth()
-            .with_single_cert(chain.collect::<Result<_, _>>()?, key)?;
+        let config =
+            ServerConfig::builder_with_provider(waxseal_key_exchange::classical_provider().into())
+                .with_safe_default_protocol_versions()?
+                .with_no_client_auth()
+                .with_single_cert(chain.collect::<Result<_, _>>()?, key)?;
         let config = Arc::new(config);
         for program in programs {
             let output = self.list_containers(program, &config)?;

@@ -5,7 +5,6 @@ use std::{fs, path::PathBuf, sync::Arc};
 use anyhow::{Context, Result, ensure};
 use rustls::{
     RootCertStore,
-    crypto::ring::default_provider,
     pki_types::{CertificateDer, PrivateKeyDer, UnixTime, pem::PemObject},
     server::WebPkiClientVerifier,
     sign::CertifiedKey,
@@ -33,7 +32,7 @@ pub(super) fn verify(chain: &[CertificateDer<'_>], bundle: &str) -> Result<()> {
     for root in certificates(bundle)? {
         roots.add(root)?;
     }
-    let provider = Arc::new(default_provider());
+    let provider = Arc::new(waxseal_key_exchange::classical_provider());
     let verifier = WebPkiClientVerifier::builder_with_provider(roots.into(), provider).build()?;
     let (leaf, rest) = chain.split_first().context("the chain is empty")?;
     verifier.verify_client_cert(leaf, rest, UnixTime::now())?;
@@ -62,8 +61,12 @@ impl Files {
             let combined = read("tls.pem")?;
             let chain = certificates(&combined)?;
             let key = PrivateKeyDer::from_pem_slice(combined.as_bytes())?;
-            CertifiedKey::from_der(chain.clone(), key.clone_key(), &default_provider())
-                .context("the key in tls.pem doesn't match its certificate")?;
+            CertifiedKey::from_der(
+                chain.clone(),
+                key.clone_key(),
+                &waxseal_key_exchange::classical_provider(),
+            )
+            .context("the key in tls.pem doesn't match its certificate")?;
             let (tls_key, tls_crt, bundle) = (read("tls.key")?, read("tls.crt")?, read("ca.crt")?);
             if read("tls.pem")? != combined {
                 continue;

@@ -370,7 +370,7 @@ mod tests {
     }
 
     fn anchors(dir: &Path, pem: &str, now: OffsetDateTime) -> Result<Anchors, TlsError> {
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = Arc::new(waxseal_key_exchange::classical_provider());
         files(dir, pem, "", "").anchors(now, &provider)
     }
 

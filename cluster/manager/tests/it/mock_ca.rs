@@ -146,7 +146,7 @@ fn server(root: &RootAuthority, now: time::OffsetDateTime) -> ServerConfig {
     params.subject_alt_names = vec![SanType::IpAddress([127, 0, 0, 1].into())];
     let cert = params.signed_by(&key, &issuer.unwrap()).unwrap();
     let key = PrivateKeyDer::from(PrivatePkcs8KeyDer::from(key.serialize_der()));
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(waxseal_key_exchange::classical_provider());
     ServerConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .unwrap()

@@ -372,7 +372,7 @@ async fn check_certificate(is_ca: rcgen::IsCa, problem: &str) {
     };
     let (certificate, key) = generate("127.0.0.1");
     let key = PrivateKeyDer::Pkcs8(key.serialize_der().into());
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(waxseal_key_exchange::classical_provider());
     let config = ServerConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .unwrap()

@@ -13,7 +13,7 @@ use rustls::{
         Resumption,
         danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
     },
-    crypto::{CryptoProvider, ring, verify_tls13_signature},
+    crypto::{CryptoProvider, verify_tls13_signature},
     pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime, pem::PemObject},
 };
 use waxseal_ca::{
@@ -36,7 +36,7 @@ impl Dialler {
     /// Creates a dialer for the manager at `address`. Each of the manager's certificates is
     /// verified only on first use.
     pub(crate) fn new(address: SocketAddr, trust: Arc<TrustBundle>) -> Result<Dialler> {
-        let mut provider = ring::default_provider();
+        let mut provider = waxseal_key_exchange::classical_provider();
         // Use the algorithms that Go negotiates with either server.
         provider
             .cipher_suites

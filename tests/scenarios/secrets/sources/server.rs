@@ -16,7 +16,6 @@ use std::{
 use anyhow::{Context, Result, ensure};
 use rustls::{
     ServerConfig, ServerConnection, StreamOwned,
-    crypto::ring::default_provider,
     pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject},
 };
 use serde_json::{Value, json};
@@ -203,10 +202,11 @@ impl Standby {
 fn tls_config(dir: &Path) -> Result<Arc<ServerConfig>> {
     let certificate = CertificateDer::from_pem_file(dir.join("cert.pem"))?;
     let key = PrivateKeyDer::from_pem_file(dir.join("key.pem"))?;
-    let config = ServerConfig::builder_with_provider(default_provider().into())
-        .with_safe_default_protocol_versions()?
-        .with_no_client_auth()
-        .with_single_cert(vec![certificate], key)?;
+    let config =
+        ServerConfig::builder_with_provider(waxseal_key_exchange::classical_provider().into())
+            .with_safe_default_protocol_versions()?
+            .with_no_client_auth()
+            .with_single_cert(vec![certificate], key)?;
     Ok(Arc::new(config))
 }
 

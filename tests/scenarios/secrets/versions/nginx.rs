@@ -66,7 +66,7 @@ impl Client {
         for root in chain_from_pem(&fs::read(authority.dir.join("ca.pem"))?)? {
             roots.add(root)?;
         }
-        let ring = Arc::new(rustls::crypto::ring::default_provider());
+        let ring = Arc::new(waxseal_key_exchange::classical_provider());
         let config =
             ClientConfig::builder_with_provider(ring).with_safe_default_protocol_versions()?;
         let config = config.with_root_certificates(roots).with_no_client_auth();

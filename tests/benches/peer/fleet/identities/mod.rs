@@ -13,10 +13,7 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use futures::future::try_join_all;
-use rustls::{
-    RootCertStore, crypto::ring::default_provider, pki_types::UnixTime,
-    server::WebPkiClientVerifier,
-};
+use rustls::{RootCertStore, pki_types::UnixTime, server::WebPkiClientVerifier};
 use serde_json::json;
 use waxseal_cluster::identity::MAX_SIGN_BATCH;
 use waxseal_tests::Scene;
@@ -221,7 +218,7 @@ impl<'k> Run<'k> {
         let roots = &view.context("no response has a view")?.roots;
         let mut store = RootCertStore::empty();
         store.add_parsable_certificates(roots.iter().map(|root| root[..].into()));
-        let provider = Arc::new(default_provider());
+        let provider = Arc::new(waxseal_key_exchange::classical_provider());
         let verifier = WebPkiClientVerifier::builder_with_provider(store.into(), provider);
         let verifier = verifier.build()?;
         for (keys, response) in responses.iter() {

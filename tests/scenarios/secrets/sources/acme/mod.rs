@@ -128,7 +128,7 @@ impl Browser {
         for root in chain_from_pem(root.as_bytes())? {
             roots.add(root)?;
         }
-        let ring = Arc::new(rustls::crypto::ring::default_provider());
+        let ring = Arc::new(waxseal_key_exchange::classical_provider());
         let mut config = ClientConfig::builder_with_provider(ring)
             .with_safe_default_protocol_versions()?
             .with_root_certificates(roots)

@@ -15,7 +15,7 @@ use tokio::{
 };
 use tokio_rustls::{
     TlsAcceptor,
-    rustls::{ServerConfig, crypto::ring, pki_types::PrivateKeyDer},
+    rustls::{ServerConfig, pki_types::PrivateKeyDer},
 };
 use waxseal_ca::{Clock, SystemClock};
 use waxseal_simulation::{Host, ROOT};
@@ -73,10 +73,12 @@ impl Ca {
         let own = rcgen::generate_simple_self_signed(["ca".to_owned()])?;
         fs::write(format!("{ROOT}/ca.pem"), own.cert.pem())?;
         let key = PrivateKeyDer::Pkcs8(own.signing_key.serialize_der().into());
-        let tls = ServerConfig::builder_with_provider(Arc::new(ring::default_provider()))
-            .with_safe_default_protocol_versions()?
-            .with_no_client_auth()
-            .with_single_cert(vec![own.cert.der().clone()], key)?;
+        let tls = ServerConfig::builder_with_provider(Arc::new(
+            waxseal_key_exchange::classical_provider(),
+        ))
+        .with_safe_default_protocol_versions()?
+        .with_no_client_auth()
+        .with_single_cert(vec![own.cert.der().clone()], key)?;
         let tls = TlsAcceptor::from(Arc::new(tls));
         let records = Arc::new(Mutex::new(Records {
             behavior,
