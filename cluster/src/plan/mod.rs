@@ -25,6 +25,7 @@ mod images;
 mod networks;
 mod nodes;
 mod orchestrator;
+mod outcome;
 mod outgoing;
 mod reaper;
 mod roles;
@@ -51,6 +52,7 @@ pub use nodes::{
     is_rejected_join,
 };
 pub use orchestrator::{MAX_REPLICAS, Planned, orchestrate};
+pub use outcome::was_interrupted;
 pub use outgoing::{OutgoingFault, check_outgoing_networks, check_outgoing_task};
 pub use roles::{
     MemberView, RoleStep, RolesPlan, is_being_demoted, joins, keeps_quorum, plan_roles,
@@ -68,7 +70,6 @@ pub use versions::{
     Contact, Contacts, DeliveryState, Exclusion, RolloutStatus, VersionPlan, check_version_labels,
     delivery_state, exclusion, image_check_problem, is_replaced, monitoring_left,
     pending_rejection, plan_versions, reported_update_status, rollout_status, unverified_tasks,
-    was_interrupted,
 };
 
 pub use crate::{

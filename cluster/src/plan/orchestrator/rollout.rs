@@ -6,7 +6,7 @@ use super::{View, slot::Slot};
 use crate::{
     objects::{Service, Task, TaskOrigin, UpdateConfig, update_status::State},
     plan::{
-        shortfall::has_failed,
+        outcome::has_failed,
         task::{created_at, exited_on_its_own, running_since, status_time},
         times::{after, clamped_duration, opt_date_time},
         versions,

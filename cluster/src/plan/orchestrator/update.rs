@@ -21,7 +21,7 @@ use crate::{
     observed_state,
     plan::{
         Place,
-        shortfall::has_failed,
+        outcome::has_failed,
         task::{created_at, exited_on_its_own, status_time},
         times::after,
         unplaceable, versions,

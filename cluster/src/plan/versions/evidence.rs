@@ -15,6 +15,7 @@ use crate::{
     },
     observed_state,
     plan::{
+        outcome::{Outcome, exit_health, outcome},
         task::{created_at, status_time},
         times::{clamped_duration, opt_date_time},
     },
@@ -24,27 +25,6 @@ use crate::{
 /// A task that has existed for longer than this is no longer part of a restart loop.
 const RESTART_LOOP_TIME: Duration = Duration::minutes(5);
 
-/// The exit codes that Docker Engine records for a container that it couldn't start. A stock
-/// engine reports nothing else that distinguishes this from a crash.
-const START_FAILURES: [i32; 3] = [126, 127, 128];
-
-/// What has happened to a task, according to its status alone.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Outcome {
-    /// The task is starting or running.
-    Live,
-    /// The managers stopped the task, or gave up on its node.
-    Stopped,
-    /// The engine, the node, or the image failed, or someone stopped the container.
-    Lost,
-    /// The program exited with an error, was killed because it was unhealthy, or couldn't start
-    /// because of its data.
-    Crashed,
-    /// The engine stopped an unhealthy container, whose program then exited with 0.
-    Unhealthy,
-    Completed,
-}
-
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Evidence {
     /// The version works if the task is still running at this time.
@@ -53,31 +33,6 @@ pub(super) enum Evidence {
     /// There is no evidence yet, so the replica's next task is watched instead.
     Deferred,
     None,
-}
-
-pub(super) fn outcome(task: &Task) -> Outcome {
-    let code = task.status().container().exit_code;
-    let is_known = task.running_since.is_some() || exit_health(task) != ExitHealth::Unknown;
-    let has_started = is_known || !START_FAILURES.contains(&code);
-    match observed_state(task) {
-        TaskState::Complete if exit_health(task) == ExitHealth::Unhealthy => Outcome::Unhealthy,
-        _ if exit_health(task) == ExitHealth::Stopped => Outcome::Lost,
-        TaskState::Complete => Outcome::Completed,
-        _ if exit_health(task) == ExitHealth::BadData => Outcome::Crashed,
-        TaskState::Failed if code > 0 && has_started => Outcome::Crashed,
-        TaskState::Failed | TaskState::Rejected => Outcome::Lost,
-        state if state <= TaskState::Running => Outcome::Live,
-        _ => Outcome::Stopped,
-    }
-}
-
-/// Returns true if a task was running until something outside it, such as a reboot, ended it.
-pub fn was_interrupted(task: &Task) -> bool {
-    outcome(task) == Outcome::Lost && task.running_since.is_some()
-}
-
-pub(super) fn exit_health(task: &Task) -> ExitHealth {
-    task.status().exit_health()
 }
 
 /// Returns how a task's predecessor exited, if that happened shortly before this time.

@@ -5,10 +5,7 @@ use std::collections::BTreeMap;
 use time::Duration;
 use waxseal_secrets::{Kind, Mode, OnFailure};
 
-use super::{
-    Attempt, ServiceView,
-    evidence::{Evidence, Outcome, outcome},
-};
+use super::{Attempt, ServiceView, evidence::Evidence};
 use crate::{
     PayloadId, State,
     objects::{
@@ -16,6 +13,7 @@ use crate::{
         update_config::FailureAction, version_change::Change, version_record::Rollout,
     },
     plan::{
+        outcome::{Outcome, outcome},
         task::{exited_on_its_own, status_time},
         times::after,
     },

@@ -29,7 +29,6 @@ use self::attempt::Attempt;
 pub use self::{
     delivery_state::{DeliveryState, delivery_state, is_replaced},
     deploy::{reported_update_status, unverified_tasks},
-    evidence::was_interrupted,
     failure::pending_rejection,
     image_check::image_check_problem,
     monitor::monitoring_left,

@@ -7,7 +7,7 @@ use time::{Duration, OffsetDateTime};
 
 use super::{
     Attempt, DeliveryState, ServiceView,
-    evidence::{Evidence, Outcome, exit_health, outcome, recent_exit},
+    evidence::{Evidence, recent_exit},
     held_versions, last_received_change,
     monitor::has_health_check,
 };
@@ -19,7 +19,10 @@ use crate::{
         tasks::{is_job, is_wanted},
     },
     observed_state,
-    plan::task::{exited_on_its_own, running_since, status_time},
+    plan::{
+        outcome::{Outcome, exit_health, outcome},
+        task::{exited_on_its_own, running_since, status_time},
+    },
     versions::objects_of,
 };
 

@@ -12,7 +12,7 @@ use waxseal_secrets::{Kind, OnFailure};
 use super::{
     Attempt, DeliveryState, ServiceView, VersionPlan,
     delivery_state::{is_node_paused, is_reachable, is_update_paused},
-    evidence::{Evidence, Outcome, outcome},
+    evidence::Evidence,
     held_versions,
 };
 use crate::{
@@ -27,6 +27,7 @@ use crate::{
     observed_state,
     plan::{
         orchestrator::tasks_awaiting_restart,
+        outcome::{Outcome, outcome},
         task::{created_at, status_time},
         times::{after, opt_date_time},
     },

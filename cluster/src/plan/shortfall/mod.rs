@@ -7,16 +7,16 @@ use time::{Duration, OffsetDateTime};
 use super::{
     is_current,
     orchestrator::{has_ended, is_eligible},
+    outcome::{has_failed, restart_delay, run_time, was_interrupted},
     task::{created_at, exited_on_its_own, status_time, stop_grace_period},
     times::{clamped_duration, opt_date_time},
-    versions::{held_withdrawn_version, is_replaced, was_interrupted},
+    versions::{held_withdrawn_version, is_replaced},
 };
 use crate::{
     State, is_final,
     objects::{
-        ExitHealth, NodeState, Service, Task, TaskState,
+        NodeState, Service, Task, TaskState,
         nodes::{node_state, takes_new_tasks},
-        restart_policy::Condition,
         service_spec::Mode,
         tasks::{is_job, is_wanted},
         update_status,
@@ -33,10 +33,6 @@ const STABLE_AFTER: Duration = Duration::seconds(30);
 const MAX_LOOP_PERIOD: Duration = Duration::HOUR;
 /// If its tasks run for this long between crashes, a service is unstable instead of broken.
 const SLOW_LOOP_PERIOD: Duration = Duration::minutes(5);
-/// A program that ran for this long before it exited with 0 was probably a server.
-const SERVER_RUN_TIME: Duration = Duration::HOUR;
-/// With a longer restart delay than the default, a program that exits with 0 runs periodically.
-const DEFAULT_DELAY: Duration = Duration::seconds(5);
 
 /// The tasks that a service is missing.
 #[derive(Clone, Copy, Debug)]
@@ -288,262 +284,5 @@ fn waiting_since<'a>(
     }
 }
 
-/// Returns how long a task that has ended was running.
-fn run_time(task: &Task) -> Duration {
-    let times = status_time(task).zip(opt_date_time(task.running_since.as_ref()));
-    times.map_or(Duration::ZERO, |(end, start)| end - start)
-}
-
-/// Returns the delay before a task that exited with 0 is restarted, if it is.
-fn restart_delay(task: &Task) -> Option<Duration> {
-    let Some(policy) = &task.spec().restart else {
-        return Some(Duration::ZERO);
-    };
-    let delay = policy
-        .delay
-        .as_ref()
-        .map_or(Duration::ZERO, clamped_duration);
-    (policy.condition() == Condition::Any).then_some(delay)
-}
-
-/// An exit with 0 is a failure too if the program was meant to keep running. Many servers exit with
-/// 0 when their engine stops them.
-pub(super) fn has_failed(task: &Task) -> bool {
-    let health = task.status().exit_health();
-    match (observed_state(task), restart_delay(task)) {
-        (TaskState::Failed | TaskState::Rejected, _) => true,
-        (TaskState::Complete, delay) => {
-            matches!(health, ExitHealth::Unhealthy | ExitHealth::Stopped)
-                || delay.map_or(run_time(task) >= SERVER_RUN_TIME, |duration| {
-                    duration <= DEFAULT_DELAY
-                })
-                || !task.endpoint().ports.is_empty()
-        }
-        _ => false,
-    }
-}
-
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::{
-        objects::{PortConfig, ReportTasks, RestartPolicy, TaskReport, command::Op},
-        plan::testing::{World, global, replicated, replicated_job, task_spec},
-    };
-
-    fn summary(world: &World, id: &str) -> String {
-        let found = shortfall(&world.state, world.service(id), world.now);
-        found.map_or_else(String::new, |shortfall| {
-            let cause = [
-                "finished",
-                "starting",
-                "unstable",
-                "stalled",
-                "ended",
-                "unscheduled",
-                "failing",
-            ];
-            let cause = cause[usize::from(shortfall.cause.rank())];
-            format!("{}/{} {cause}", shortfall.available, shortfall.desired)
-        })
-    }
-
-    fn end_one(world: &mut World, id: &str, state: TaskState) {
-        let task = world.wanted(id)[0].id.clone();
-        world.report(&task, state);
-    }
-
-    #[test]
-    fn a_task_is_starting_until_it_runs_or_takes_too_long() {
-        let mut world = World::with_nodes(1);
-        let id = world.add_service(replicated("web", 2));
-        assert_eq!(summary(&world, &id), "0/2 starting");
-        world.settle();
-        world.pass(START_TIMEOUT * 2);
-        assert_eq!(summary(&world, &id), "0/2 stalled");
-        world.run();
-        assert_eq!(summary(&world, &id), "");
-        world.scale(&id, 0);
-        assert_eq!(summary(&world, &id), "");
-    }
-
-    #[test]
-    fn a_crash_loop_is_reported_even_while_its_task_runs() {
-        for history in [0, 1, 2, 5] {
-            let mut world = World::with_nodes(1);
-            world.keep_history(history);
-            let id = world.add_service(replicated("web", 1));
-            world.run();
-            for (state, after_restart) in [
-                (TaskState::Failed, ""),
-                (TaskState::Complete, "0/1 failing"),
-            ] {
-                end_one(&mut world, &id, state);
-                assert_eq!(summary(&world, &id), "0/1 failing");
-                world.run_for(Duration::seconds(6));
-                assert_eq!(world.running(&id), 1);
-                assert_eq!(summary(&world, &id), after_restart);
-            }
-            assert_eq!(world.settle().is_some(), history < 3);
-            world.run_for(STABLE_AFTER);
-            assert_eq!(summary(&world, &id), "");
-            assert_eq!(world.state.tasks().count() as i64, history.clamp(1, 3));
-        }
-    }
-
-    #[test]
-    fn tasks_that_were_lost_in_outages_are_not_a_crash_loop() {
-        let mut world = World::with_nodes(1);
-        let id = world.add_service(replicated("web", 1));
-        world.run();
-        for health in [ExitHealth::Stopped, ExitHealth::Unknown] {
-            let mut status = crate::testing::status(TaskState::Failed);
-            status.set_exit_health(health);
-            // A container that no longer exists has no exit code.
-            status.container.take_if(|_| health == ExitHealth::Unknown);
-            let Task {
-                id: task_id,
-                node_id,
-                ..
-            } = world.only(&id);
-            let status = Some(status);
-            let reports = vec![TaskReport { task_id, status }];
-            world.apply(Op::ReportTasks(ReportTasks { node_id, reports }));
-            assert_eq!(summary(&world, &id), "0/1 failing");
-            world.run_for(Duration::seconds(6));
-            assert_eq!(summary(&world, &id), "");
-        }
-    }
-
-    #[test]
-    fn a_new_label_does_not_hide_a_crash_loop() {
-        let mut world = World::with_nodes(1);
-        let id = world.add_service(replicated("web", 1));
-        world.run();
-        end_one(&mut world, &id, TaskState::Failed);
-        world.run_for(Duration::seconds(6));
-        world.change_service(&id, |spec| {
-            let labels = &mut spec.annotations.get_or_insert_default().labels;
-            labels.insert("team".into(), "shop".into());
-        });
-        end_one(&mut world, &id, TaskState::Failed);
-        world.run_for(Duration::seconds(6));
-        assert_eq!(world.running(&id), 1);
-        assert_eq!(summary(&world, &id), "0/1 failing");
-    }
-
-    #[test]
-    fn a_task_with_a_published_port_is_a_server_however_briefly_it_ran() {
-        let mut task = Task::default();
-        task.spec.get_or_insert_default().restart = Some(RestartPolicy::default());
-        task.status
-            .get_or_insert_default()
-            .set_state(TaskState::Complete);
-        assert!(!has_failed(&task));
-        task.endpoint.get_or_insert_default().ports = vec![PortConfig::default()];
-        assert!(has_failed(&task));
-        task.spec.get_or_insert_default().restart = Some(periodic(0));
-        assert!(has_failed(&task));
-    }
-
-    fn periodic(max_attempts: u64) -> RestartPolicy {
-        RestartPolicy {
-            condition: Condition::Any.into(),
-            delay: Some(std::time::Duration::from_secs(3600).try_into().unwrap()),
-            max_attempts,
-            ..RestartPolicy::default()
-        }
-    }
-
-    #[test]
-    fn a_task_that_will_not_be_replaced_has_ended() {
-        let mut world = World::with_nodes(1);
-        let [limited, never] =
-            [("a", periodic(1)), ("b", RestartPolicy::default())].map(|(name, policy)| {
-                let mut spec = replicated(name, 1);
-                task_spec(&mut spec).restart = Some(policy);
-                world.add_service(spec)
-            });
-        for expected in ["0/1 finished", "0/1 ended"] {
-            world.pass(Duration::hours(2));
-            world.run();
-            end_one(&mut world, &limited, TaskState::Complete);
-            world.settle();
-            assert_eq!(summary(&world, &limited), expected);
-        }
-        world.set_node_state("n1", NodeState::Down);
-        world.settle();
-        assert_eq!(summary(&world, &never), "0/1 ended");
-    }
-
-    #[test]
-    fn a_service_that_is_meant_to_exit_has_not_failed() {
-        for policy in [RestartPolicy::default(), periodic(0)] {
-            let mut world = World::with_nodes(1);
-            let mut spec = replicated("once", 1);
-            task_spec(&mut spec).restart = Some(policy);
-            let id = world.add_service(spec);
-            world.run();
-            end_one(&mut world, &id, TaskState::Complete);
-            world.run_for(Duration::minutes(30));
-            assert_eq!(summary(&world, &id), "0/1 finished");
-        }
-    }
-
-    #[test]
-    fn a_server_that_exits_with_0_and_is_not_restarted_has_failed() {
-        let mut world = World::with_nodes(1);
-        let mut spec = replicated("db", 1);
-        task_spec(&mut spec).restart = Some(RestartPolicy::default());
-        let id = world.add_service(spec);
-        world.run();
-        world.pass(SERVER_RUN_TIME);
-        end_one(&mut world, &id, TaskState::Complete);
-        world.run();
-        assert_eq!(summary(&world, &id), "0/1 failing");
-    }
-
-    #[test]
-    fn a_failure_is_remembered_without_a_history_but_not_blamed_for_a_later_move() {
-        for history in [0, 5] {
-            let mut world = World::with_nodes(2);
-            world.keep_history(history);
-            let id = world.add_service(replicated("web", 1));
-            world.run();
-            end_one(&mut world, &id, TaskState::Failed);
-            world.pass(Duration::seconds(6));
-            world.settle();
-            assert_eq!(summary(&world, &id), "0/1 failing");
-            world.run();
-            world.set_node_state(&world.only(&id).node_id, NodeState::Down);
-            world.settle();
-            assert_eq!(summary(&world, &id), "0/1 starting");
-        }
-    }
-
-    #[test]
-    fn a_lost_node_leaves_a_replica_missing_but_not_a_global_task() {
-        let mut world = World::with_nodes(1);
-        let ids = [replicated("web", 1), global("agent")].map(|spec| world.add_service(spec));
-        world.run();
-        world.set_node_state("n1", NodeState::Down);
-        world.run();
-        assert_eq!(ids.map(|id| summary(&world, &id)), ["0/1 unscheduled", ""]);
-    }
-
-    #[test]
-    fn a_job_is_missing_only_the_tasks_that_failed() {
-        let mut world = World::with_nodes(1);
-        let id = world.add_service(replicated_job("migrate", 2, 2));
-        world.run();
-        assert_eq!(summary(&world, &id), "");
-        let tasks: Vec<_> = world
-            .wanted(&id)
-            .iter()
-            .map(|task| task.id.clone())
-            .collect();
-        world.report(&tasks[0], TaskState::Complete);
-        world.report(&tasks[1], TaskState::Failed);
-        assert_eq!(summary(&world, &id), "1/2 failing");
-    }
-}
+mod tests;
