@@ -69,10 +69,12 @@ fn safe_update_warns(cli: &Cli) -> Result<()> {
         "warning: service never hasn't read version 2 of key",
         "warning: service startup hasn't read version 2 of key",
         "can't tell whether service opener has read",
-        "`waxseal secret update` with --safe, --replace",
+        "but another service has read it",
+        "restart a service only if it needs the new value",
     ] {
         ensure!(err.contains(expected), "{err}");
     }
+    ensure!(!err.contains("--replace"), "{err}");
     for tested in ["signal", "template", "variable"] {
         ensure!(!err.contains(&format!("service {tested}")), "{err}");
     }

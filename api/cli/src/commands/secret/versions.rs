@@ -32,7 +32,10 @@ const KEEP_NEWER_HELP: &str = "After a recovery, skip tasks that may have newer 
 To change several objects together, pass NAME=FILE pairs. Either all of them change or none does.
 
 A service's labels control how its tasks get the new data. By default, the file is updated
-inside each running task. Tasks that can't be updated in place are replaced.")]
+inside each running task. Tasks that can't be updated in place are replaced.
+
+Use --safe only while the old data still works, because the other tasks keep it during the trial.
+If a password has already changed on its server, use --wait instead.")]
 pub(crate) struct UpdateArgs {
     /// A name and a file with the new data (default: - for standard input), or NAME=FILE pairs
     #[arg(required = true, value_name = "NAME [FILE] | NAME=FILE")]
@@ -422,12 +425,12 @@ impl WaitArgs {
         client: &Client,
         kind: Kind,
         current: &[CurrentVersion],
-        RolloutArgs { safe, replace }: RolloutArgs,
+        rollout: RolloutArgs,
     ) -> Result<(), Failure> {
-        if self.flags.is_requested() || safe && !self.flags.detach {
-            return wait::for_tasks(client, kind, current, self.flags.timeout, safe).await;
+        if self.flags.is_requested() || rollout.safe && !self.flags.detach {
+            return wait::for_tasks(client, kind, current, self.flags.timeout, rollout).await;
         }
-        for object in current.iter().filter(|_| replace) {
+        for object in current.iter().filter(|_| rollout.replace) {
             // The update has already succeeded, so if this read fails, only warnings are missing.
             let found = read(client, kind, &object.id)
                 .await

@@ -11,7 +11,7 @@ use waxseal_api_types::versions::{CurrentVersion, ReadStatus, TaskVersion, Versi
 use waxseal_client::Client;
 use waxseal_cluster::{exact_duration, shell_word};
 
-use super::{read, shown_version, task_note, untested};
+use super::{RolloutArgs, read, shown_version, task_note, untested};
 use crate::{
     commands::secret::Kind,
     failure::{Exit, Failure},
@@ -53,13 +53,13 @@ impl Countdowns {
 }
 
 /// Waits until every task has these versions and has been monitored. A timeout during the
-/// monitoring is a failure only if `must_finish` is set or a safe rollout has stalled.
+/// monitoring is a failure only with `--safe`, or if a safe rollout has stalled.
 pub(super) async fn for_tasks(
     client: &Client,
     kind: Kind,
     wanted: &[CurrentVersion],
     timeout: Option<Duration>,
-    must_finish: bool,
+    rollout: RolloutArgs,
 ) -> Result<(), Failure> {
     let hint = |name: &str| {
         let (noun, name) = (kind.noun, shell_word(name));
@@ -67,7 +67,7 @@ pub(super) async fn for_tasks(
     };
     let mut seen = vec![(BTreeMap::new(), Countdowns::default()); wanted.len()];
     let (mut progressed, mut announced_until) = (Instant::now(), Instant::now());
-    let mut is_safe = must_finish;
+    let mut is_safe = rollout.safe;
     let (mut estimated, mut skipped) = (BTreeSet::new(), BTreeSet::new());
     let default = if is_safe {
         STALL_TIMEOUT
@@ -98,7 +98,7 @@ pub(super) async fn for_tasks(
                     wait.extend(STALL_TIMEOUT);
                 }
             }
-            let must_finish = must_finish || is_safe && timeout.is_none();
+            let must_finish = rollout.safe || is_safe && timeout.is_none();
             match verdict(object, &versions, wait.is_late(), must_finish) {
                 None => {
                     is_done = false;
@@ -117,7 +117,9 @@ pub(super) async fn for_tasks(
                      hasn't ended",
                     shown(&object.name)
                 )),
-                Some(Ok(())) if is_safe => doubts.extend(untested::messages(kind, &versions)),
+                Some(Ok(())) if is_safe => {
+                    doubts.extend(untested::messages(kind, &versions, rollout.replace));
+                }
                 Some(Ok(())) => {}
             }
         }
