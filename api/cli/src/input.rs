@@ -10,23 +10,25 @@ use std::{
 use waxseal_autolock::{
     Entry, EntryKind, MAX_SAVED_KEYS_BYTES, MAX_SHARES, SavedText,
     backup::{Identity, read_passphrases},
-    sealed_file,
+    saved_text, sealed_file,
 };
 use waxseal_ca::import::{self, ImportError, MAX_FILE_BYTES, SigningPair, SigningPairError};
 use waxseal_cluster::shell_word;
 use zeroize::Zeroizing;
 
-use crate::{failure::Failure, output};
+use crate::{commands::secret::Kind, failure::Failure, output};
 
 /// Maximum number of distinct keys, shares, or tokens in one file. A full set of shares fits.
 const MAX_ENTRIES: usize = MAX_SHARES as usize;
 
-/// Reads a payload of at most `max` bytes from a file, or from standard input for `-`.
+/// Reads the data for the secret or config `object` from the file `name`, or from standard input
+/// for `-`. Warns about bytes that an editor may have added, but never changes them.
 ///
 /// # Errors
 /// Fails if the payload is empty, too large, or unreadable. The error omits `name`, because the
 /// user may have passed the payload itself by mistake.
-pub(crate) fn payload(name: &str, what: &str, max: usize) -> Result<Zeroizing<Vec<u8>>, Failure> {
+pub(crate) fn payload(name: &str, kind: Kind, object: &str) -> Result<Zeroizing<Vec<u8>>, Failure> {
+    let (what, max) = (kind.noun, kind.max_bytes);
     let limit = max.max(sealed_file::MAX_FILE_BYTES);
     let data = private_data(name, &format!("{what} data"), limit).map_err(|failure| {
         if name == "-" {
@@ -50,7 +52,41 @@ pub(crate) fn payload(name: &str, what: &str, max: usize) -> Result<Zeroizing<Ve
             )),
         );
     }
+    for (problem, fix) in encoding_problems(&data) {
+        output::note(output::shown(&format!(
+            "warning: the data for {what} {object} {problem}, and tasks get it unchanged; if your \
+             program doesn't expect that, {fix}"
+        )));
+    }
     Ok(data)
+}
+
+/// Returns each invisible property of a text that often breaks programs, with its fix. Binary data
+/// has none, so that a warning doesn't reveal bytes of a random key.
+fn encoding_problems(data: &[u8]) -> Vec<(&'static str, &'static str)> {
+    const SAVE: &str = "save the file as UTF-8 without a byte order mark";
+    const TRIM: &str = "remove it with `tr -d '\\r'`, or save the file with Unix line endings";
+    if sealed_file::is_sealed(data) {
+        return Vec::new();
+    }
+    let is_ascii_as = |unit: fn([u8; 2]) -> u16| {
+        let (pairs, rest) = data.as_chunks();
+        let is_ascii = |pair: &[u8; 2]| matches!(unit(*pair), 0x09..=0x0d | 0x20..=0x7e);
+        rest.is_empty() && pairs.len() > 1 && pairs.iter().all(is_ascii)
+    };
+    let text = str::from_utf8(data).unwrap_or_default();
+    let is_marked = matches!(data, [0xff, 0xfe, ..] | [0xfe, 0xff, ..]);
+    let is_utf16 = (is_marked && saved_text(data).is_some())
+        || is_ascii_as(u16::from_le_bytes)
+        || is_ascii_as(u16::from_be_bytes);
+    if is_utf16 {
+        return vec![("is UTF-16 text", SAVE)];
+    }
+    let has_return = text.ends_with('\r') || text.ends_with("\r\n");
+    let mark = text.starts_with('\u{feff}');
+    let mark = mark.then_some(("starts with a byte order mark", SAVE));
+    let ending = has_return.then_some(("has a carriage return at the end", TRIM));
+    mark.into_iter().chain(ending).collect()
 }
 
 /// Reads up to `max + 1` bytes from a file, or from standard input for `-`. A terminal gets a hidden
@@ -356,9 +392,36 @@ mod tests {
 
     #[test]
     fn a_missing_file_is_not_named() {
-        let failure = payload("hunter2", "secret", 10).unwrap_err();
+        let failure = payload("hunter2", crate::commands::secret::SECRET, "db").unwrap_err();
         assert!(!failure.message.contains("hunter2"));
         assert!(!failure.hint.unwrap().contains("hunter2"));
+    }
+
+    #[test]
+    fn only_text_has_encoding_problems() {
+        for (data, expected) in [
+            (&b"pw\n"[..], &[][..]),
+            (b"a\r\nb", &[]),
+            (b"\x80\x01\r", &[]),
+            (b"\xff\xfe\x00", &[]),
+            (b"a\0", &[]),
+            (b"pw\r", &["carriage return"]),
+            (b"\xef\xbb\xbfpw", &["byte order mark"]),
+            (
+                b"\xef\xbb\xbfpw\r\n",
+                &["byte order mark", "carriage return"],
+            ),
+            (b"\xff\xfep\0\xe4\0", &["UTF-16"]),
+            (b"\xfe\xff\0p\0w", &["UTF-16"]),
+            (b"p\0w\0\r\0\n\0", &["UTF-16"]),
+            (b"\0p\0w\0\r", &["UTF-16"]),
+        ] {
+            let found = encoding_problems(data);
+            assert_eq!(found.len(), expected.len(), "{data:?}");
+            for ((problem, _), part) in found.iter().zip(expected) {
+                assert!(problem.contains(part), "{data:?}: {problem}");
+            }
+        }
     }
 
     fn key_file(text: &str) -> KeyFile {

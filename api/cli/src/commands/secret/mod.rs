@@ -329,7 +329,7 @@ async fn create_secret(client: &Client, args: CreateSecretArgs) -> Result<(), Fa
 
 async fn create(client: &Client, kind: Kind, args: CreateArgs) -> Result<(), Failure> {
     let labels = pairs(&args.labels, "--label")?;
-    let data = input::payload(&args.file, kind.noun, kind.max_bytes)?;
+    let data = input::payload(&args.file, kind, &args.name)?;
     let driver = args.template_driver.as_deref();
     let created = send(client, kind, &args.name, labels, driver, &data).await?;
     created.print(args.format)

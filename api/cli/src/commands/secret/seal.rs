@@ -113,7 +113,7 @@ impl SealArgs {
     fn seal(&self, key: &str) -> Result<(), Failure> {
         let recipient = parse_key(key)?;
         check_name(&self.name).map_err(|error| Failure::usage(error.to_string()))?;
-        let value = input::payload(&self.file, SECRET.noun, SECRET.max_bytes)?;
+        let value = input::payload(&self.file, SECRET, &self.name)?;
         if sealed_file::is_sealed(&value) {
             return Err(Failure::usage("the input is already a sealed file")
                 .hint("seal the original value; only the cluster can decrypt a sealed file"));

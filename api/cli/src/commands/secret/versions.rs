@@ -131,7 +131,7 @@ pub(crate) async fn update(client: &Client, kind: Kind, args: UpdateArgs) -> Res
     for (name, file) in pairs(&args.items, kind)? {
         updates.push(VersionUpdate {
             name: name.to_owned(),
-            data: Some(Base64(input::payload(file, kind.noun, kind.max_bytes)?)),
+            data: Some(Base64(input::payload(file, kind, name)?)),
             keep_newer: args.keep_newer,
             ..VersionUpdate::default()
         });
