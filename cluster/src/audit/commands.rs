@@ -15,11 +15,11 @@ use crate::{
     access::role_name,
     objects::{
         AccessNote, Actor, Certificate, ChangeVersions, Confinement, CreateJoinToken, CreateNode,
-        CreateUser, IssuanceState, NodeRole, RevokeCertificates, Service, StackGrant, command::Op,
-        give_back::Step, names, version_change::Change as Wanted,
+        CreateUser, IssuanceState, NodeRole, RevokeCertificates, Service, StackGrant,
+        VersionHistory, command::Op, give_back::Step, names, version_change::Change as Wanted,
     },
     present_version,
-    state::feature_level::AUDIT_DETAILS_LEVEL,
+    state::feature_level::{AUDIT_DETAILS_LEVEL, RELEASE_0_5_LEVEL},
     trust::unlock_key,
 };
 
@@ -39,6 +39,8 @@ struct Entry {
     fields: Fields,
     /// The object whose change completes the record.
     changed: Option<(Object, String)>,
+    /// True if the record is marked when its secret or config stays the same.
+    marks_unchanged: bool,
     /// The confined stack whose allowance the record counts toward.
     stack: Option<String>,
 }
@@ -165,7 +167,7 @@ impl Entries {
         match op {
             Op::UpdateCluster(_) => change("swarm.update", Cluster, cluster_id),
             Op::CreateSecret(op) => self.add_new_secret(state, op.secret.as_ref()),
-            Op::UpdateSecret(op) => change("secret.update", Secret, &op.secret_id),
+            Op::UpdateSecret(op) => _ = self.update(state, "secret.update", Secret, &op.secret_id),
             Op::RemoveSecret(op) => self.add_removed_secret(state, &op.secret_id),
             Op::PurgeSecret(op) => self.add_purge(op),
             Op::ImportSecrets(op) => self.add_import(state, op),
@@ -173,7 +175,7 @@ impl Entries {
             Op::RemoveSource(op) => _ = self.add("source.remove").text("source", &op.name),
             Op::SetSecretKeys(op) => self.add_keys(state, op.keys.as_ref()),
             Op::CreateConfig(op) => change("config.create", Config, id!(op.config)),
-            Op::UpdateConfig(op) => change("config.update", Config, &op.config_id),
+            Op::UpdateConfig(op) => _ = self.update(state, "config.update", Config, &op.config_id),
             Op::RemoveConfig(op) => change("config.remove", Config, &op.config_id),
             Op::ChangeVersions(op) => self.add_versions(state, op),
             Op::CreateService(op) => change("service.create", Service, id!(op.service)),
@@ -271,6 +273,7 @@ impl Entries {
         self.list.push_mut(Entry {
             fields,
             changed: None,
+            marks_unchanged: false,
             stack: None,
         })
     }
@@ -321,6 +324,15 @@ impl Entries {
         &mut entry.fields
     }
 
+    /// Like [`Entries::change`], for an update of a secret or config. Every deploy sends one, even
+    /// if nothing has changed.
+    fn update(&mut self, state: &State, action: &str, object: Object, id: &str) -> &mut Fields {
+        let entry = self.push_about(state, action, object, id);
+        entry.changed = Some((object, id.to_owned()));
+        entry.marks_unchanged = state.feature_level() >= RELEASE_0_5_LEVEL;
+        &mut entry.fields
+    }
+
     fn nodes<'a>(
         &mut self,
         state: &State,
@@ -357,6 +369,9 @@ impl Entries {
                 Some(version) => self
                     .about(state, &action, object, id)
                     .number("version", version),
+                None if matches!(change.change, Some(Wanted::Data(_))) => {
+                    self.update(state, &action, object, id)
+                }
                 None => self.change(state, &action, object, id),
             };
             fields.0.push_str(&details.unwrap_or_default().0);
@@ -469,6 +484,9 @@ impl Entry {
         let change = changes
             .iter()
             .find(|change| change.kind() == kind && change.id() == id);
+        if self.marks_unchanged && !change.is_some_and(changes_payload) {
+            fields.text("result", "unchanged");
+        }
         match change {
             Some(Change::Cluster {
                 old: Some(old),
@@ -518,6 +536,35 @@ impl Entry {
             }) => _ = fields.text("network", names::network_name(new)),
             _ => {}
         }
+    }
+}
+
+/// Returns true if a secret or config got other labels, another version, or another origin, or if
+/// an operator chose its version after a recovery.
+fn changes_payload(change: &Change) -> bool {
+    let choice = |history: Option<&VersionHistory>| {
+        (
+            present_version(history),
+            history.and_then(|it| it.decided_at),
+        )
+    };
+    match change {
+        Change::Secret {
+            old: Some(old),
+            new: Some(new),
+        } => {
+            old.spec().annotations != new.spec().annotations
+                || old.origin != new.origin
+                || choice(old.history.as_deref()) != choice(new.history.as_deref())
+        }
+        Change::Config {
+            old: Some(old),
+            new: Some(new),
+        } => {
+            old.spec().annotations != new.spec().annotations
+                || choice(old.history.as_deref()) != choice(new.history.as_deref())
+        }
+        _ => true,
     }
 }
 

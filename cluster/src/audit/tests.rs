@@ -609,6 +609,22 @@ fn a_checkpoint_line_cannot_pose_as_a_record() {
 }
 
 #[test]
+fn an_update_that_changes_nothing_is_marked_from_level_18() {
+    for (level, mark) in [(17, Value::Null), (18, json!("unchanged"))] {
+        let mut recorded = Recorded::with_secrets(2);
+        let mut cluster = Cluster::clone(recorded.state.cluster().unwrap());
+        cluster.feature_level = level;
+        recorded.state.set_cluster(cluster);
+        let mut result = |data: &[u8]| {
+            let op = change_version(version_change::Change::Data(data.to_vec()));
+            recorded.run(op)[0]["result"].clone()
+        };
+        assert_eq!(result(b"data"), mark);
+        assert_eq!(result(b"other"), Value::Null);
+    }
+}
+
+#[test]
 fn filters_match_fields_and_not_text_that_resembles_them() {
     let mut recorded = Recorded::with_secrets(11);
     recorded.run(denial(alice(), "no"));

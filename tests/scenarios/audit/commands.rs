@@ -209,3 +209,49 @@ fn a_nodes_name_finds_its_join_even_after_its_removal() -> Result<()> {
         Ok(())
     })
 }
+
+#[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
+fn a_deploy_that_changes_nothing_is_marked() -> Result<()> {
+    waxseal_tests::scenario("audit-unchanged", |scene| {
+        let node = scene.waxseal("node")?;
+        node.init(&[])?;
+        let (data, stack) = (scene.dir().join("data"), scene.dir().join("stack.yml"));
+        // Each deploy has the file's data, a label's value, and the length of a generated secret.
+        for (value, label, length) in [
+            ("one", "a", 16),
+            ("one", "a", 16),
+            ("one", "b", 24),
+            ("two", "b", 24),
+            ("two", "b", 24),
+        ] {
+            let object = format!("{{file: ./data, labels: {{tier: {label}}}}}");
+            let key = format!("{{driver: generate, driver_opts: {{length: '{length}'}}}}");
+            let text = format!(
+                "version: '3.8'\n\
+                 services: {{db: {{image: 'bb:1', secrets: [pw, key], configs: [page], \
+                 deploy: {{replicas: 0}}}}}}\n\
+                 secrets: {{pw: {object}, key: {key}}}\n\
+                 configs: {{page: {object}}}\n"
+            );
+            fs::write(&data, value)?;
+            fs::write(&stack, text)?;
+            let file = stack.display();
+            (node.docker).ok_line(&format!("stack deploy --resolve-image never -c {file} s"))?;
+        }
+        for (kind, name, expected) in [
+            ("secret", "s_pw", [true, false, false, true]),
+            ("config", "s_page", [true, false, false, true]),
+            ("secret", "s_key", [true, false, true, true]),
+        ] {
+            let (object, action) = (
+                format!("--{kind}={name}"),
+                format!("--action={kind}.update"),
+            );
+            let records = list(&node, &[&object, &action])?;
+            let marks = records.iter().map(|record| record["result"] == "unchanged");
+            ensure!(marks.eq(expected), "{records:?}");
+        }
+        Ok(())
+    })
+}
