@@ -72,8 +72,20 @@ pub(crate) fn routes() -> Routes {
             Permission::ReadAudit,
             doc("Search the audit log, starting with the newest records")
                 .query(&[
-                    "user", "secret", "config", "service", "network", "node", "node_ids", "action",
-                    "denied", "since", "until", "before", "limit",
+                    "user",
+                    "secret",
+                    "config",
+                    "service",
+                    "network",
+                    "node",
+                    "node_ids",
+                    "action",
+                    "denied",
+                    "by_client",
+                    "since",
+                    "until",
+                    "before",
+                    "limit",
                 ])
                 .returns::<AuditPage>(),
             search,
@@ -198,6 +210,9 @@ fn filter(params: &Params) -> Result<Filter, Problem> {
     }
     if params.flag("denied")? {
         filter.denied();
+    }
+    if params.flag("by_client")? {
+        filter.by_client();
     }
     let time = |key| {
         let parse = |text| match OffsetDateTime::parse(text, &Rfc3339) {

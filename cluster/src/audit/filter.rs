@@ -44,6 +44,15 @@ impl Filter {
         self.conditions.push(vec![",\"denied\":\"".to_owned()]);
     }
 
+    /// Requires an actor that is an API client, and not a node or a part of a manager.
+    pub fn by_client(&mut self) {
+        let keys = ["user", "user_id", "socket", "admin_certificate", "uid"];
+        let actors = keys.map(|key| format!("\"actor\":{{\"{key}\":"));
+        let via = ",\"via\":\"".to_owned();
+        self.conditions
+            .push(actors.into_iter().chain([via]).collect());
+    }
+
     /// Requires a time in this range, which includes both ends.
     pub fn between(&mut self, since: Option<Timestamp>, until: Option<Timestamp>) {
         let encode = |time| std::mem::take(&mut Fields::new().time("time", Some(&time)).0);

@@ -101,7 +101,7 @@ fn console_works(node: &Waxseal) -> Result<String> {
         let reply = console.get(page, &[&cookie])?;
         ensure!(reply.status == 200, "/{page}: {reply:?}");
     }
-    let audit = console.get("audit", &[&cookie])?;
+    let audit = console.get("audit?show=all", &[&cookie])?;
     console.stop()?;
     Ok(audit.body)
 }

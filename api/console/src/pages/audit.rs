@@ -50,6 +50,12 @@ pub(super) async fn page(cx: &Context<'_>) -> Result<Page, Error> {
     let is_first = cx.param("before").is_empty();
     let body = html! {
         (form(cx))
+        @if hides_automatic(cx) {
+            p.muted {
+                "This list shows what users did. "
+                a href=(cx.link_with(&[("show", "all")])) { "Include Waxseal's own records" } "."
+            }
+        }
         @if missing > 0 {
             (Tone::Warn.notice("Some records weren't searched", html! {
                 p {
@@ -69,7 +75,7 @@ pub(super) async fn page(cx: &Context<'_>) -> Result<Page, Error> {
             } @else {
                 (empty("search", "No records match", html! {
                     p { "Names and IDs must match exactly." }
-                    a.button href="audit" { "Show all records" }
+                    a.button href="audit?show=all" { "Show all records" }
                 }))
             }
             @if older.is_some() || !is_first {
@@ -95,6 +101,13 @@ fn field<'a>(cx: &'a Context) -> &'a str {
         .unwrap_or(FIELDS[0])
 }
 
+/// The cluster's own records far outnumber the users', so only a search includes them by default.
+fn hides_automatic(cx: &Context) -> bool {
+    ["q", "denied", "show"]
+        .iter()
+        .all(|key| cx.param(key).is_empty())
+}
+
 fn query(cx: &Context) -> String {
     let hours = cx.param("hours").parse::<u16>().ok();
     let since = hours.and_then(|it| (cx.now - Duration::hours(it.into())).format(&Rfc3339).ok());
@@ -102,6 +115,7 @@ fn query(cx: &Context) -> String {
     for (key, value) in [
         (field(cx), cx.param("q")),
         ("denied", cx.param("denied")),
+        ("by_client", if hides_automatic(cx) { "true" } else { "" }),
         ("before", cx.param("before")),
         ("since", &since.unwrap_or_default()),
     ] {
