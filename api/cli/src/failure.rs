@@ -233,7 +233,8 @@ fn with_reason(failure: Failure, reason: Option<ErrorReason>) -> Failure {
     };
     match reason {
         ErrorReason::Locked => Failure::new(Exit::Locked, "this manager is locked and cannot read its Raft log").hint(
-            "run `waxseal unlock` and enter the unlock key; to print the key, run `waxseal swarm \
+            "unless `waxseal status` shows that the manager is unlocking automatically, run \
+             `waxseal unlock` and enter the unlock key; to print the key, run `waxseal swarm \
              unlock-key` on an unlocked manager",
         ),
         ErrorReason::NoLeader => Failure::refused("this manager has no leader, probably because too few managers are online")

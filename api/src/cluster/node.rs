@@ -170,6 +170,23 @@ impl LocalNode {
     pub(crate) fn has_warning(&self, code: WarningCode) -> bool {
         self.warnings.iter().any(|warning| warning.code == code)
     }
+
+    /// Returns true if this manager is locked, but may unlock without an operator. Peer unlock
+    /// qualifies even after a failure, because it fails until the other managers elect a leader.
+    pub(crate) fn is_unlocking(&self) -> bool {
+        let has_majority = matches!(
+            self.situation,
+            Some(crate::health::Situation::LockedManager { managers: 3.. })
+        );
+        let may_work = |method: &UnlockMethodInfo| {
+            if method.is_peers() {
+                has_majority
+            } else {
+                method.problem.is_none()
+            }
+        };
+        self.state == LocalNodeState::Locked && self.unlock_methods.iter().any(may_work)
+    }
 }
 
 /// An enabled method for unlocking a manager.
@@ -183,6 +200,12 @@ pub struct UnlockMethodInfo {
     pub protection: &'static str,
     /// The reason that the method currently doesn't work, if any.
     pub problem: Option<String>,
+}
+
+impl UnlockMethodInfo {
+    pub(crate) fn is_peers(&self) -> bool {
+        self.way == "managers"
+    }
 }
 
 /// An entry in this manager's unlock history.

@@ -34,8 +34,6 @@ use crate::{
     waxseal::managers::quorum,
 };
 
-/// The `way` of peer unlock.
-const PEERS: &str = "managers";
 /// The fixes for these warnings come before any other step.
 const URGENT: [WarningCode; 6] = [
     WarningCode::RaftLogDamaged,
@@ -110,7 +108,7 @@ async fn status(State(api): State<ApiState>) -> Result<Response, Problem> {
         .filter(|warning| warning.code != WarningCode::NodeRejected);
     next.extend(others.map(|warning| warning.message.clone()));
     let some = |text: String| (!text.is_empty()).then_some(text);
-    let role = role(&local);
+    let (role, unlocking) = (role(&local), local.is_unlocking());
     let managers = local.remote_managers.into_iter();
     let mut managers = Vec::from_iter(managers.map(|(node_id, addr)| ManagerAddress {
         node_id,
@@ -121,10 +119,10 @@ async fn status(State(api): State<ApiState>) -> Result<Response, Problem> {
         (api.store).with_applied_state(0, &mut |state| add_hostnames(&mut managers, state));
     }
     let unlock_methods = local.unlock_methods.into_iter().map(|way| UnlockMethod {
+        works: way.problem.is_none() && (!way.is_peers() || findings.peers_would_unlock),
         way: way.way.to_owned(),
         from: way.from,
         protection: way.protection.to_owned(),
-        works: way.problem.is_none() && (way.way != PEERS || findings.peers_would_unlock),
     });
     Ok(respond::ok(&NodeStatus {
         version: VERSION.to_owned(),
@@ -140,6 +138,7 @@ async fn status(State(api): State<ApiState>) -> Result<Response, Problem> {
         group,
         engine: local.engine,
         unlock_methods: unlock_methods.collect(),
+        unlocking,
         unlock_shares: shares.map(|shares| CollectedShares {
             collected: shares.collected,
             threshold: shares.threshold,
@@ -165,6 +164,7 @@ fn add_hostnames(managers: &mut [ManagerAddress], state: &ClusterState) {
 fn add_settings(status: &mut GroupStatus, state: &ClusterState) {
     let reachable = state.nodes().filter(|node| unlock_key::is_reachable(node));
     status.managers_up = Some(reachable.count());
+    status.services = Some(state.services().count());
     status.last_backup_at = state.last_backup_at().map(|at| timestamp_text(Some(&at)));
     if let Some(cluster) = state.cluster() {
         status.autolock = Some(cluster.spec().encryption_config().auto_lock_managers);
@@ -231,6 +231,32 @@ mod tests {
         assert_eq!(body["concerns"][0]["code"], "node_down");
         let body = client.get("/waxseal/v1/healthz").await.json();
         assert_eq!(body["findings"][0]["code"], "node_down");
+    }
+
+    #[tokio::test]
+    async fn a_manager_that_may_unlock_automatically_asks_for_patience_first() {
+        let cluster = FakeCluster::inactive();
+        for (way, problem, managers, unlocking) in [
+            ("managers", Some("there is no leader"), 3, true),
+            ("managers", Some("there is no leader"), 2, false),
+            ("command", None, 3, true),
+            ("command", Some("the command failed"), 3, false),
+        ] {
+            cluster.set_local(|local| {
+                local.state = LocalNodeState::Locked;
+                local.situation = Some(crate::health::Situation::LockedManager { managers });
+                local.unlock_methods = vec![crate::cluster::UnlockMethodInfo {
+                    way,
+                    problem: problem.map(str::to_owned),
+                    ..Default::default()
+                }];
+            });
+            let status = Client::of(&cluster).get("/waxseal/v1/status").await.json();
+            assert_eq!(status["unlocking"] == true, unlocking, "{status}");
+            let step = |index: usize| status["next"][index].as_str().unwrap();
+            assert_eq!(step(0).starts_with("wait"), unlocking, "{status}");
+            assert!(step(unlocking.into()).starts_with("run waxseal unlock"));
+        }
     }
 
     #[tokio::test]

@@ -33,6 +33,9 @@ pub struct NodeStatus {
     /// The enabled methods for unlocking this manager.
     #[serde(skip_serializing_if = "Vec::is_empty", rename = "unlock_ways")]
     pub unlock_methods: Vec<UnlockMethod>,
+    /// True if this manager is locked, and is trying a method that may unlock it automatically.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub unlocking: bool,
     /// The shares entered so far. Only set on a locked manager.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub unlock_shares: Option<CollectedShares>,
@@ -70,6 +73,9 @@ pub struct GroupStatus {
     pub managers_up: Option<usize>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub autolock: Option<bool>,
+    /// The number of services. Omitted if there is no leader.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub services: Option<usize>,
     /// The cluster's feature level. Omitted if there is no leader.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub feature_level: Option<u32>,

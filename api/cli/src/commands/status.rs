@@ -77,9 +77,14 @@ fn print(status: &NodeStatus) -> Result<(), Failure> {
     let mut pairs = Pairs::default();
     let group = status.group.as_ref();
     let behind = group.and_then(|group| group.lag).filter(|lag| *lag > 0);
+    let cause = if status.unlocking {
+        "this manager is locked, and is trying to unlock automatically"
+    } else {
+        &status.error
+    };
     pairs
         .add("State", status.state.as_str())
-        .add("Cause", &status.error)
+        .add("Cause", cause)
         .add_all("Role", status.role.as_ref().map(LocalRole::as_str))
         .add_all("Node ID", &status.node_id)
         .add_all("Address", &status.node_addr)
@@ -211,14 +216,19 @@ fn suggested_steps(status: &NodeStatus) -> Vec<String> {
         Some(LocalRole::Manager) if status.group.as_ref().is_some_and(is_only) => &[
             "to add a node: waxseal swarm join-token worker",
             "to survive the loss of a manager, add two more: waxseal swarm join-token manager",
-            CREATE,
         ],
-        Some(LocalRole::Manager) => &["to add a node: waxseal swarm join-token worker", CREATE],
+        Some(LocalRole::Manager) => &["to add a node: waxseal swarm join-token worker"],
         _ => &["run cluster commands on a manager"],
     };
     let attach = (status.role.is_some() && status.engine.is_none()).then_some(&ATTACH);
+    let is_empty = (status.group.as_ref()).is_some_and(|group| group.services == Some(0));
+    let create = match status.engine {
+        Some(_) => &CREATE_CONTAINER,
+        None => &CREATE_NATIVE,
+    };
     usual
         .iter()
+        .chain(is_empty.then_some(create))
         .chain(attach)
         .map(|&step| step.to_owned())
         .collect()
@@ -226,8 +236,10 @@ fn suggested_steps(status: &NodeStatus) -> Vec<String> {
 
 const DOCTOR: &str = "run waxseal doctor to see every problem with its fix";
 const ATTACH: &str = "to run containers on this node: waxseal engine attach";
-const CREATE: &str = "to use a secret: waxseal secret create NAME -, then waxseal service create --secret NAME -- \
-     COMMAND";
+const CREATE_CONTAINER: &str = "to use a secret: docker secret create NAME -, then docker service \
+    create --secret NAME IMAGE";
+const CREATE_NATIVE: &str = "to use a secret: waxseal secret create NAME -, then waxseal service \
+    create --secret NAME -- COMMAND";
 
 #[cfg(test)]
 mod tests {
@@ -246,6 +258,29 @@ mod tests {
         assert_eq!(suggested_steps(&status), [DOCTOR]);
         status.next = vec!["waxseal unlock".to_owned()];
         assert_eq!(suggested_steps(&status), ["waxseal unlock"]);
+    }
+
+    #[test]
+    fn only_a_cluster_without_services_is_told_how_to_create_one() {
+        for (services, has_engine, expected) in [
+            (0, false, Some(CREATE_NATIVE)),
+            (0, true, Some(CREATE_CONTAINER)),
+            (1, false, None),
+            (4, true, None),
+        ] {
+            let status = NodeStatus {
+                role: Some(LocalRole::Manager),
+                group: Some(GroupStatus {
+                    services: Some(services),
+                    ..GroupStatus::default()
+                }),
+                engine: has_engine.then(Default::default),
+                ..NodeStatus::default()
+            };
+            let steps = suggested_steps(&status);
+            let found = steps.iter().find(|step| step.contains("service create"));
+            assert_eq!(found.map(String::as_str), expected);
+        }
     }
 
     #[test]

@@ -115,7 +115,7 @@ pub(super) fn failed(cx: &Context, error: &Error) -> Response {
         StatusCode::FORBIDDEN => state(*status, "lock", "Access denied", sentence(message)),
         _ if *reason == Some(ErrorReason::Locked) => {
             let body = html! {
-                p { "An administrator must unlock the manager on its host:" }
+                p { "Unless it unlocks automatically, an administrator must run this on its host:" }
                 (shell("waxseal unlock"))
             };
             outage("lock", LOCKED, body)

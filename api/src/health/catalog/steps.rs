@@ -6,6 +6,9 @@ use waxseal_cluster::shell_word;
 use crate::cluster::{LocalNode, LocalNodeState, ManagerGroup};
 
 const FIX_AND_RESTART: &str = "fix the cause, and restart the daemon";
+const UNLOCK: &str = "run waxseal unlock and enter your stored unlock key";
+const AWAIT_UNLOCK: &str = "wait about 30 seconds if this manager has just restarted, because it \
+    is trying to unlock automatically";
 const MAKE_WORKER: &str =
     "to make this node a worker instead, run waxseal node demote NODE on another manager";
 const CHECK_BLOCKED: &str = "if the managers are holding this node back, then on a manager, run \
@@ -63,10 +66,19 @@ pub enum Situation {
 
 /// Returns what an operator can do about this node's state, starting with the harmless steps.
 pub(crate) fn next_steps(local: &LocalNode, group: Option<&ManagerGroup>) -> Vec<String> {
-    match &local.situation {
+    let mut steps = match &local.situation {
         Some(situation) => for_situation(situation),
         None => owned(for_state(local, group)),
+    };
+    let is_only_locked = matches!(
+        local.situation,
+        None | Some(Situation::LockedManager { .. })
+    );
+    if is_only_locked && local.is_unlocking() {
+        let fallback = format!("{UNLOCK} only if the manager stays locked");
+        steps.splice(..1, [AWAIT_UNLOCK.to_owned(), fallback]);
     }
+    steps
 }
 
 fn owned(steps: &[&str]) -> Vec<String> {
@@ -94,7 +106,7 @@ fn for_situation(situation: &Situation) -> Vec<String> {
              known copy of the swarm state",
         ]),
         Situation::LockedManager { managers } => owned(&[
-            "run waxseal unlock and enter your stored unlock key",
+            UNLOCK,
             &format!(
                 "the other managers may be locked too, such as after a power failure, so unlock a \
                  majority: {} of the {managers} managers",
@@ -195,7 +207,7 @@ fn for_state(local: &LocalNode, group: Option<&ManagerGroup>) -> &'static [&'sta
              running, and run waxseal ca status there to check for CA problems",
             "or run waxseal swarm leave --force to stop trying",
         ],
-        LocalNodeState::Locked => &["run waxseal unlock and enter your stored unlock key"],
+        LocalNodeState::Locked => &[UNLOCK],
         LocalNodeState::Error => &[
             FIX_AND_RESTART,
             "or run waxseal swarm leave --force to leave the cluster; the node must then join \
