@@ -252,6 +252,12 @@ fn an_existing_stack_is_confined_with_the_commands_from_a_dry_run() -> Result<()
             node.cli.ok(&words(command.trim())[1..])?;
         }
 
+        let report = run("stack confine shop --dry-run --max-memory 4m")?;
+        let last = report.rsplit("\n\n").nth(1).unwrap_or_default();
+        ensure!(
+            last.starts_with("WARNING") && last.contains("shop_web will fail to start"),
+            "{report}"
+        );
         run("stack confine shop --max-memory 2g")?;
         run("service scale --detach shop_web=0")?;
         let lowered = run("stack confine shop --max-memory 1g")?;

@@ -189,6 +189,8 @@ fn plan_confinement(
         updated_services: preview.updated_services,
         services_without_rollback: preview.services_without_rollback,
         consequences: preview.consequences,
+        disruptions: preview.disruptions,
+        summary: preview.summary,
         ..ConfineResult::default()
     };
     if state.confinement(name).is_none() {

@@ -54,6 +54,10 @@ pub struct ConfineResult {
     /// One sentence for each other consequence. A dry run assumes that the stack also gets the
     /// grants that it lacks. The wording can change.
     pub consequences: Vec<String>,
+    /// The consequences that restart tasks, or keep them from running as they do now.
+    pub disruptions: Vec<String>,
+    /// The remaining consequences. Objects with the same consequence share a sentence.
+    pub summary: Vec<String>,
 }
 
 /// The consequences of releasing a stack.

@@ -4,7 +4,7 @@
 //! that differ. The state and its objects are destructured without `..`, so a new field doesn't
 //! compile until it has a fact or a reason not to have one.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use time::OffsetDateTime;
 
@@ -35,6 +35,10 @@ pub struct Preview {
     pub services_without_rollback: Vec<String>,
     /// One sentence for each other consequence, sorted by object.
     pub consequences: Vec<String>,
+    /// The consequences that restart tasks, or keep them from running as they do now.
+    pub disruptions: Vec<String>,
+    /// The remaining consequences. Objects with the same consequence share a sentence.
+    pub summary: Vec<String>,
 }
 
 /// Pairs of an object and a phrase that can follow "will" or "will no longer".
@@ -44,6 +48,8 @@ struct Facts(BTreeSet<(String, String)>);
 /// The start of a phrase about something that stays the same. The end of such a fact isn't listed,
 /// because other facts describe what changes then.
 const KEEP: &str = "keep";
+/// Maximum number of objects in one sentence of a summary, which keeps it to a few lines.
+const MAX_SUBJECTS: usize = 8;
 /// The lowest limits that a Docker Engine accepts, in billionths of a CPU and in bytes.
 const MIN_ENGINE_CPUS: i64 = 10_000_000;
 const MIN_ENGINE_MEMORY: i64 = 6 << 20;
@@ -52,6 +58,7 @@ impl Preview {
     /// Compares two states. The preview also names the ambiguous settings of `stack`'s services.
     pub(crate) fn new(before: &State, after: &State, stack: &str, now: OffsetDateTime) -> Preview {
         let (mut preview, mut notices) = (Preview::default(), Facts::default());
+        let mut rollouts = Facts::default();
         for old in before.services() {
             let (name, Some(new)) = (service_name(old), after.service(&old.id)) else {
                 continue;
@@ -60,7 +67,7 @@ impl Preview {
                 [old, new].map(|service| service.spec.as_ref().map(|spec| &spec.task));
             if old_task != new_task {
                 preview.updated_services.push(name.to_owned());
-                notices.rollout(after, (old, new), now);
+                rollouts.rollout(after, (old, new), now);
             }
             if old.previous_spec.is_some() && new.previous_spec.is_none() {
                 preview.services_without_rollback.push(name.to_owned());
@@ -82,12 +89,26 @@ impl Preview {
             .difference(&new)
             .filter(|item| !item.1.starts_with(KEEP));
         let lost = lost.map(|item| (item, "will no longer"));
-        let gained = new.difference(&old).chain(&notices.0);
+        let gained = new.difference(&old).chain(&notices.0).chain(&rollouts.0);
         let mut all: Vec<_> = lost.chain(gained.map(|item| (item, "will"))).collect();
         all.sort_by_key(|((object, _), _)| object);
-        for ((object, text), verb) in all {
-            preview.consequences.push(format!("{object} {verb} {text}"));
+        let mut shared = BTreeMap::<_, Vec<&str>>::new();
+        for (fact @ (object, text), verb) in all {
+            let sentence = format!("{object} {verb} {text}");
+            if rollouts.0.contains(fact) {
+                preview.disruptions.push(sentence.clone());
+            } else {
+                shared.entry((verb, text)).or_default().push(object);
+            }
+            preview.consequences.push(sentence);
         }
+        for ((verb, text), objects) in shared {
+            let sentence = |objects: &[&str]| format!("{} {verb} {text}", objects.join(", "));
+            preview
+                .summary
+                .extend(objects.chunks(MAX_SUBJECTS).map(sentence));
+        }
+        preview.summary.sort();
         preview
     }
 }

@@ -196,6 +196,13 @@ fn print_review(result: &ConfineResult, is_removal: bool, is_dry_run: bool) -> R
     } else {
         "To try again with the missing grants, run:"
     };
+    let one_line =
+        |all: &[String]| Vec::from_iter((!all.is_empty()).then(|| names(all).join(", ")));
+    // An older daemon doesn't summarize the consequences.
+    let summary = match (&result.summary[..], &result.disruptions[..]) {
+        ([], []) => &result.consequences,
+        _ => &result.summary,
+    };
     let sections = [
         ("These settings need a grant:", violations(true)),
         (
@@ -208,13 +215,18 @@ fn print_review(result: &ConfineResult, is_removal: bool, is_dry_run: bool) -> R
         ),
         (
             "These services will be updated:",
-            names(&result.updated_services),
+            one_line(&result.updated_services),
         ),
         (
             "These services will lose the spec that a rollback would restore:",
-            names(&result.services_without_rollback),
+            one_line(&result.services_without_rollback),
         ),
-        ("Consequences:", names(&result.consequences)),
+        ("Consequences:", names(summary)),
+        // This comes last, so that it is still on the screen when the operator copies the command.
+        (
+            "WARNING: These services will restart or be disrupted:",
+            names(&result.disruptions),
+        ),
         (next_step, commands.collect()),
     ];
     let mut sections = sections.into_iter().filter(|(_, lines)| !lines.is_empty());

@@ -116,6 +116,30 @@ fn a_preview_names_limits_that_engines_reject_and_tasks_that_run_again() {
 }
 
 #[test]
+fn a_preview_separates_restarts_and_merges_the_other_consequences() {
+    let mut state = deployed(15, "--max-pids 50");
+    for name in ["shop_one", "shop_two"] {
+        run(&mut state, crate::testing::create_secret(name, name, b"x")).unwrap();
+    }
+    let Ok(Op::ConfineStack(op)) = confine(&state, "shop", [("max-pids", "60")].into_iter(), false)
+    else {
+        panic!("the limit is invalid");
+    };
+    let new = op.confinement.unwrap();
+    let preview = state.preview_confinement(&new, &state.review_confinement(&new).unwrap(), NOW);
+    let restart = "service shop_web will replace 1 task".to_owned();
+    assert!(preview.disruptions.contains(&restart) && !preview.summary.contains(&restart));
+    let sentences = preview.summary.len() + preview.disruptions.len();
+    assert_eq!(sentences, preview.consequences.len());
+    let summary = state
+        .preview_release("shop", NOW)
+        .unwrap()
+        .summary
+        .join("\n");
+    assert!(summary.contains("secret shop_one, "), "{summary}");
+}
+
+#[test]
 fn a_preview_names_the_local_volumes_of_a_service_that_may_move() {
     let mut state = deployed(15, "--max-pids 50");
     let zone = [("constraint", ZONE_A)];
