@@ -48,12 +48,13 @@ fn steps(restored: &Restored, unreported: &[String], approves: bool) -> Vec<Stri
             shown(&restored.former_managers.join(", "))
         ));
     }
-    steps.push(
+    let has_workers = restored.workers > 0;
+    let about_workers = |text| if has_workers { text } else { "" };
+    steps.push(format!(
         "Remove anything that you had deleted since the backup. Check `waxseal node ls`, `waxseal \
-         secret ls`,\nand `waxseal service ls`, whose task counts are from the backup until the \
-         workers reconnect."
-            .to_owned(),
-    );
+         secret ls`,\nand `waxseal service ls`{}.",
+        about_workers(", whose task counts are from the backup until the workers reconnect")
+    ));
     if !unreported.is_empty() {
         steps.push(format!(
             "Copy the secrets from the tasks on {}, because the following steps can stop \
@@ -62,18 +63,16 @@ fn steps(restored: &Restored, unreported: &[String], approves: bool) -> Vec<Stri
         ));
     }
     if restored.root == RootOutcome::Replaced {
-        steps.push(
+        steps.push(format!(
             "The backup's CA has expired or its key is external, so a new root was generated. To \
-             use your\nown CA, run `waxseal ca rotate --cert CHAIN --key KEY`. Then make any stock \
-             Docker Engines\nand any workers that this restore removed leave and join again."
-                .to_owned(),
-        );
+             use your\nown CA, run `waxseal ca rotate --cert CHAIN --key KEY`.{}",
+            about_workers(
+                " Then make any stock Docker Engines\nand any workers that this restore removed \
+                 leave and join again."
+            )
+        ));
     }
-    if let Some(address) = restored
-        .new_address
-        .as_ref()
-        .filter(|_| restored.workers > 0)
-    {
+    if let Some(address) = restored.new_address.as_ref().filter(|_| has_workers) {
         let stock = match unreported {
             [] => "",
             _ => "\nA stock Docker Engine must leave and join again instead.",
@@ -84,12 +83,14 @@ fn steps(restored: &Restored, unreported: &[String], approves: bool) -> Vec<Stri
             shell_word(address)
         ));
     }
-    steps.push(format!(
-        "If a worker joined after the backup, or its `waxseal status` suggests a rejoin, run this \
-         there\nbefore you approve it, or its tasks are replaced. `waxseal swarm join-token worker` \
-         shows TOKEN.\n    waxseal node rejoin --token TOKEN {}",
-        (restored.new_address.as_ref()).map_or("THIS_HOST:PORT".to_owned(), shell_word)
-    ));
+    if has_workers {
+        steps.push(format!(
+            "If a worker joined after the backup, or its `waxseal status` suggests a rejoin, run \
+             this there\nbefore you approve it, or its tasks are replaced. `waxseal swarm \
+             join-token worker` shows TOKEN.\n    waxseal node rejoin --token TOKEN {}",
+            (restored.new_address.as_ref()).map_or("THIS_HOST:PORT".to_owned(), shell_word)
+        ));
+    }
     if restored.waiting > 0 && !approves {
         let waiting = match restored.waiting {
             1 => "1 worker is waiting".to_owned(),
@@ -166,6 +167,20 @@ mod tests {
         let steps = steps(&restored, &[], false).join("\n");
         for text in ["stock", "manager peer", "--restored", "waxseal ca "] {
             assert!(!steps.contains(text), "{text}: {steps}");
+        }
+    }
+
+    #[test]
+    fn a_backup_without_workers_has_no_steps_about_them() {
+        for root in [RootOutcome::Rotating, RootOutcome::Replaced] {
+            let restored = Restored {
+                former_managers: vec!["m1".into()],
+                new_address: Some("192.0.2.9:2377".into()),
+                root,
+                ..Restored::default()
+            };
+            let steps = steps(&restored, &[], false).join("\n");
+            assert!(!steps.contains("worker"), "{steps}");
         }
     }
 }
