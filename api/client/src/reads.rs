@@ -83,6 +83,7 @@ reads! {
     tasks() -> Vec<docker::TaskSummary> = "/tasks";
     secrets() -> Vec<docker::PayloadSummary> = "/secrets";
     secret(id) -> docker::PayloadSummary = "/secrets/{id}";
+    configs() -> Vec<docker::PayloadSummary> = "/configs";
 
     status() -> status::NodeStatus = "/waxseal/v1/status";
     findings() -> findings::Diagnosis = "/waxseal/v1/findings";
@@ -107,6 +108,7 @@ reads! {
     secret_origins() -> sources::Origins = "/waxseal/v1/secrets/origins";
     secret_rollouts() -> Vec<versions::Rollout> = "/waxseal/v1/secrets/rollouts";
     secret_certificates() -> Vec<versions::StoredCertificate> = "/waxseal/v1/secrets/certificates";
+    config_certificates() -> Vec<versions::StoredCertificate> = "/waxseal/v1/configs/certificates";
     secret_versions(id) -> versions::Versions = "/waxseal/v1/secrets/{id}/versions";
     unused_secrets() -> Vec<versions::Unused> = "/waxseal/v1/secrets/unused";
     network_keys() -> networks::NetworkKeyProgress = "/waxseal/v1/networks/keys";

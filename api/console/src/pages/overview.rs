@@ -4,13 +4,14 @@ use maud::{Markup, Render, html};
 use waxseal_api_types::{
     WarningCode,
     ca::RootStatus,
-    docker::Reachability,
+    docker::{PayloadSummary, Reachability},
     findings::{Coverage, Severity},
     identity::{IdentityStatus, KeyState},
     status::{GroupStatus, NodeStatus},
     users::User,
+    versions::StoredCertificate,
 };
-use waxseal_client::Error;
+use waxseal_client::{Error, Read};
 
 use super::{
     attention::{notices, tone},
@@ -40,17 +41,23 @@ struct Cluster {
     root: RootStatus,
     identity: IdentityStatus,
     users: Vec<User>,
+    /// The expiration and name of the secrets whose certificates expire first.
+    secrets: Vec<(String, String)>,
+    /// The same for configs.
+    configs: Vec<(String, String)>,
 }
 
 impl Cluster {
     async fn read(cx: &Context<'_>) -> Result<Cluster, Error> {
-        let (nodes, services, status, root, identity, users) = tokio::try_join!(
+        let (nodes, services, status, root, identity, users, secrets, configs) = tokio::try_join!(
             cx.api.nodes(),
             cx.api.services(),
             cx.read_as_admin(cx.api.status()),
             cx.read_as_admin(cx.api.root_status()),
             cx.read_as_admin(cx.api.identity_status()),
             cx.read_as_admin(cx.api.users()),
+            first_to_expire(cx, cx.api.secret_certificates(), cx.api.secrets()),
+            first_to_expire(cx, cx.api.config_certificates(), cx.api.configs()),
         )?;
         Ok(Cluster {
             nodes,
@@ -59,6 +66,8 @@ impl Cluster {
             root,
             identity,
             users,
+            secrets,
+            configs,
         })
     }
 
@@ -75,6 +84,28 @@ impl Cluster {
             .as_ref()
             .filter(|status| status.autolock.is_some())
     }
+}
+
+/// Returns the expiration and name of the secrets or configs whose certificates expire first.
+async fn first_to_expire(
+    cx: &Context<'_>,
+    certificates: Read<'_, Vec<StoredCertificate>>,
+    objects: Read<'_, Vec<PayloadSummary>>,
+) -> Result<Vec<(String, String)>, Error> {
+    let all = cx.read_as_admin(certificates).await?.into_iter();
+    let mut first = Vec::from_iter(all.filter_map(|it| Some((it.expires_at?.0, it.id))));
+    first.sort_by_cached_key(|(end, _)| dates::parse(end));
+    first.truncate(MAX_EXPIRATIONS);
+    if first.is_empty() {
+        return Ok(first);
+    }
+    let ids = Vec::from_iter(first.iter().map(|(_, id)| id.as_str()));
+    let objects = objects.filters(&[("id", &ids)]).await?;
+    let named = objects.into_iter().filter_map(|object| {
+        let (end, _) = first.iter().find(|(_, id)| *id == object.id)?;
+        Some((end.clone(), object.spec.name))
+    });
+    Ok(named.collect())
 }
 
 pub(super) async fn page(cx: &Context<'_>) -> Result<Page, Error> {
@@ -260,7 +291,7 @@ fn reboot(cx: &Context, cluster: &Cluster) -> Markup {
             Some(true) if locked.is_empty() => (
                 Tone::Good,
                 "Each running manager would unlock automatically",
-                "Peer unlock works only if the managers restart one at a time.".to_owned(),
+                "Nobody has to enter the unlock key after one manager restarts.".to_owned(),
             ),
             Some(true) => (
                 tone_of(cx, WarningCode::ManagerWouldStayLocked).unwrap_or(Tone::Warn),
@@ -288,12 +319,20 @@ fn reboot(cx: &Context, cluster: &Cluster) -> Markup {
                     (Tone::Bad.badge("not ready"))
                 }
             }
-            div.note { (sentence(&method.protection)) }
+            div.note {
+                @if method.way == "managers" {
+                    p {
+                        "A restarted manager asks the other managers to unlock it. That works only \
+                         while most of them are still running, so restart managers one at a time."
+                    }
+                }
+                (sentence(&method.protection))
+            }
         }
     }
 }
 
-/// Lists the certificates that someone must replace.
+/// Lists the certificates that expire first, except the short-lived ones of nodes and tasks.
 fn expirations(cx: &Context, cluster: &Cluster) -> Markup {
     let users = cluster
         .users
@@ -313,6 +352,12 @@ fn expirations(cx: &Context, cluster: &Cluster) -> Markup {
         };
         Some((&*ca.expires_at, name, "CA"))
     }));
+    for (objects, kind) in [
+        (&cluster.secrets, "Certificate in a secret"),
+        (&cluster.configs, "Certificate in a config"),
+    ] {
+        all.extend(objects.iter().map(|(end, name)| (&**end, &**name, kind)));
+    }
     all.retain(|(end, ..)| dates::parse(end).is_some());
     all.sort_by_cached_key(|(end, ..)| dates::parse(end));
     html! {
@@ -320,7 +365,8 @@ fn expirations(cx: &Context, cluster: &Cluster) -> Markup {
             div.entry { div { (text(name)) (note(kind)) } div { (dates::expiration(cx, end)) } }
         }
         p.more.muted {
-            a href="certificates" { "Node and service certificates" } " renew automatically."
+            a href="certificates" { "Node and service certificates" }
+            " renew automatically, and so do certificates from an ACME source."
         }
     }
 }

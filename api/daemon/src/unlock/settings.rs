@@ -5,9 +5,8 @@ use waxseal_cluster::{chain_text, shell_word};
 
 use super::{CommandLine, command, key_file::KeyLocation, methods::UnlockMethod};
 
-const PEERS_PROTECTION: &str = "this protects a disk that is booted at a different address, on different hardware, or while \
-     this manager is running, but not a disk that takes this manager's place soon after it goes \
-     offline";
+const PEERS_PROTECTION: &str = "a stolen disk stays locked, unless the thief starts it at this \
+    manager's address, with the same hardware ID, soon after this manager goes offline";
 
 /// Settings for the unlock methods that are local to this host. All are disabled by default.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

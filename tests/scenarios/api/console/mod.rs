@@ -78,6 +78,38 @@ fn the_demo_opens_a_console_and_cleans_up() -> Result<()> {
     })
 }
 
+#[test]
+fn the_console_puts_the_users_certificates_and_records_first() -> Result<()> {
+    waxseal_tests::local_scenario("console-own", |scene| {
+        let node = scene.waxseal("node")?;
+        node.init(&[])?;
+        let root = node.engine.get("/swarm")?["TLSInfo"]["TrustRoot"].take();
+        let root = root.as_str().context("no root")?;
+        for (kind, name) in [("secret", "site_cert"), ("config", "partner_ca")] {
+            (node.cli).ok_with_input(&[kind, "create", name], root.as_bytes())?;
+        }
+        let log = scene.dir().join("console.log");
+        let console = Console::start(&node.cli, &["console", "--no-browser"], &log)?;
+        let cookie = console.sign_in()?;
+        let page = |path: &str| anyhow::Ok(console.get(path, &[&cookie])?.body);
+        let overview = page("")?;
+        let (_, expirations) = overview.split_once("Next expirations").context("no card")?;
+        ensure!(
+            expirations.contains("site_cert") && expirations.contains("partner_ca"),
+            "{expirations}"
+        );
+        let users = page("audit")?;
+        ensure!(
+            users.contains("secret.create") && !users.contains("audit.start"),
+            "{users}"
+        );
+        for path in ["audit?show=all", "audit?field=action&q=audit"] {
+            ensure!(page(path)?.contains("audit.start"), "{path}");
+        }
+        console.stop()
+    })
+}
+
 /// Returns a client that runs `env`, so that a command can have extra variables.
 fn env(daemon: &Waxseal) -> Result<Cli> {
     Ok(daemon.cli.by(&require("env", "coreutils")?))
