@@ -22,7 +22,7 @@ use crate::{
     cluster::{ClusterError, LogLine, LogRequest},
     http::{
         bounded_stream::{self, ChunkSender},
-        error::{ApiError, found},
+        error::{ApiError, found, found_visible},
         extract::{Granted, Id, Params},
         respond,
         routes::{Permission, Routes, doc},
@@ -94,11 +94,10 @@ async fn of_service(
     params: Params,
 ) -> Result<Response, ApiError> {
     let mut query = Query::from_params(&params)?;
-    let lookup = api
+    let service = api
         .store
-        .read(|state| grant.scope.find::<Service>(state, &id))
-        .await?;
-    let service = found(lookup, "service", &id)?;
+        .read(|state| found_visible::<Service>(state, &grant.scope, "service", &id))
+        .await??;
     query.request.service_ids = vec![service.id.clone()];
     let has_tty = service.spec().task().container().tty;
     stream_logs(&api, grant.role, version, has_tty, query).await

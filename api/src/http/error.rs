@@ -12,7 +12,11 @@ use http::{HeaderValue, StatusCode, header::CONTENT_TYPE};
 use serde::Serialize;
 use serde_json::{Value, json};
 use waxseal_api_types::{ErrorReason, ProblemDetails, UnknownValue};
-use waxseal_cluster::{Lookup, Refusal, escape_for_display};
+use waxseal_cluster::{
+    Lookup, Refusal, State,
+    access::{Owned, Scope},
+    escape_for_display,
+};
 
 use crate::{
     cluster::ClusterError,
@@ -84,6 +88,8 @@ pub(crate) struct PageNotFound;
 pub(crate) struct Denial(pub(crate) String);
 
 const PAGE_NOT_FOUND: &str = "page not found";
+/// Maximum number of names that a hint suggests, which keeps it to one line.
+const MAX_SUGGESTIONS: usize = 3;
 
 /// An error for the client: a status code and a message that contains no secrets.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -254,6 +260,40 @@ pub(crate) fn found<T>(
             "{kind} {input} is ambiguous ({matches} matches found)"
         ))),
     }
+}
+
+/// Like [`found`], for an object that the client can see.
+pub(crate) fn found_visible<T: Owned>(
+    state: &State,
+    scope: &Scope,
+    kind: &str,
+    input: &str,
+) -> Result<std::sync::Arc<T>, ApiError> {
+    match scope.find(state, input) {
+        Lookup::NotFound => Err(not_visible::<T>(state, scope, kind, input)),
+        lookup => found(lookup, kind, input),
+    }
+}
+
+/// Returns a 404 error, which suggests the full name if `input` lacks its stack's prefix.
+pub(crate) fn not_visible<T: Owned>(
+    state: &State,
+    scope: &Scope,
+    kind: &str,
+    input: &str,
+) -> ApiError {
+    let error = ApiError::not_found(kind, input);
+    let names = scope.full_names::<T>(state, input);
+    let names = Vec::from_iter(
+        names
+            .iter()
+            .take(MAX_SUGGESTIONS)
+            .map(|it| format!("{it:?}")),
+    );
+    if names.is_empty() {
+        return error;
+    }
+    error.header_hint(format!("did you mean {}?", names.join(" or ")))
 }
 
 impl From<UnknownValue> for Problem {

@@ -20,7 +20,7 @@ use crate::{
     cluster::{Cluster, ClusterError, NodeControl, Registry, StateReader, Store, Takeover},
     http::{
         commit,
-        error::{ApiError, Code, found},
+        error::{ApiError, Code, found, found_visible},
         event_hub::Hub,
     },
 };
@@ -152,11 +152,8 @@ impl Api {
         kind: &str,
         input: &str,
     ) -> Result<Arc<T>, ApiError> {
-        found(
-            self.read(|state| scope.find(state, input)).await?,
-            kind,
-            input,
-        )
+        self.read(|state| found_visible(state, scope, kind, input))
+            .await?
     }
 
     /// Commits a command, with the control API timeout.

@@ -41,7 +41,7 @@ use crate::{
         networks,
     },
     http::{
-        error::{ApiError, found},
+        error::{ApiError, found_visible},
         extract::{Caller, Granted, Id, Json, Params, Visible},
         filters::Filters,
         respond,
@@ -157,7 +157,7 @@ async fn inspect(
     let (service, ips) = api
         .store
         .read(move |state| {
-            let service = found(scope.find::<Service>(state, &id), "service", &id)?;
+            let service = found_visible::<Service>(state, &scope, "service", &id)?;
             let ips = view::virtual_ips(state, &service);
             Ok::<_, ApiError>((view::as_reported(state, &service, now), ips))
         })
@@ -402,7 +402,7 @@ fn plan_update(
     change: Change,
     now: OffsetDateTime,
 ) -> Result<(UpdateService, Vec<String>), ApiError> {
-    let service = found(scope.find::<Service>(state, input), "service", input)?;
+    let service = found_visible::<Service>(state, scope, "service", input)?;
     let warnings = |spec: &ServiceSpec| warnings::warnings(state, &service.id, spec, now);
     let mut update = UpdateService {
         service_id: service.id.clone(),
@@ -444,7 +444,7 @@ async fn remove(
 ) -> Result<Response, ApiError> {
     let service = api
         .store
-        .read(move |state| found(scope.find::<Service>(state, &id), "service", &id))
+        .read(move |state| found_visible::<Service>(state, &scope, "service", &id))
         .await??;
     let op = Op::RemoveService(RemoveService {
         service_id: service.id.clone(),

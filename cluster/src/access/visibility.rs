@@ -21,7 +21,7 @@ pub enum Scope {
 }
 
 /// An object that can belong to a stack.
-pub trait Owned: Sized {
+pub trait Owned: Sized + 'static {
     /// Returns the name that determines the object's stack. For a task, this is its service's name.
     fn owning_name(&self) -> &str;
     /// Returns true if the object was granted to `stack`, which doesn't own it.
@@ -30,6 +30,10 @@ pub trait Owned: Sized {
     }
     /// Finds an object by ID, name, or ID prefix, among those that `is_visible` accepts.
     fn find(state: &State, input: &str, is_visible: &dyn Fn(&Self) -> bool) -> Lookup<Self>;
+    /// Returns all objects of this kind, if a deploy puts the stack's name in front of theirs.
+    fn prefixed(_state: &State) -> impl Iterator<Item = &Arc<Self>> {
+        std::iter::empty()
+    }
 }
 
 impl Scope {
@@ -64,6 +68,16 @@ impl Scope {
     /// Finds a visible object. Other objects neither match nor make an ID prefix ambiguous.
     pub fn find<T: Owned>(&self, state: &State, input: &str) -> Lookup<T> {
         T::find(state, input, &|object| self.sees(state, object))
+    }
+
+    /// Returns the full names of the visible objects that a stack file would call `name`, sorted.
+    pub fn full_names<'a, T: Owned>(&self, state: &'a State, name: &str) -> Vec<&'a str> {
+        let suffix = format!("_{name}");
+        let found = T::prefixed(state).filter(|it| it.owning_name().ends_with(&suffix));
+        let visible = found.filter(|object| self.sees::<T>(state, object));
+        let mut names = Vec::from_iter(visible.map(|object| object.owning_name()));
+        names.sort_unstable();
+        names
     }
 
     /// Returns true if `input` refers to a visible object of any kind.
@@ -165,6 +179,10 @@ impl Owned for Service {
     fn find(state: &State, input: &str, is_visible: &dyn Fn(&Self) -> bool) -> Lookup<Self> {
         state.find_service_among(input, is_visible)
     }
+
+    fn prefixed(state: &State) -> impl Iterator<Item = &Arc<Self>> {
+        state.services()
+    }
 }
 
 impl Owned for Task {
@@ -189,6 +207,10 @@ impl Owned for Secret {
     fn find(state: &State, input: &str, is_visible: &dyn Fn(&Self) -> bool) -> Lookup<Self> {
         state.find_secret_among(input, is_visible)
     }
+
+    fn prefixed(state: &State) -> impl Iterator<Item = &Arc<Self>> {
+        state.secrets().filter(|secret| !secret.internal)
+    }
 }
 
 impl Owned for Config {
@@ -202,6 +224,10 @@ impl Owned for Config {
 
     fn find(state: &State, input: &str, is_visible: &dyn Fn(&Self) -> bool) -> Lookup<Self> {
         state.find_config_among(input, is_visible)
+    }
+
+    fn prefixed(state: &State) -> impl Iterator<Item = &Arc<Self>> {
+        state.configs()
     }
 }
 
@@ -217,5 +243,9 @@ impl Owned for Network {
 
     fn find(state: &State, input: &str, is_visible: &dyn Fn(&Self) -> bool) -> Lookup<Self> {
         state.find_network_among(input, is_visible)
+    }
+
+    fn prefixed(state: &State) -> impl Iterator<Item = &Arc<Self>> {
+        state.networks()
     }
 }

@@ -529,3 +529,53 @@ fn the_end(manager: &Waxseal, worker: &Waxseal) -> Result<()> {
     ensure!(json(manager, &["status"])?["state"] == "inactive");
     Ok(())
 }
+
+#[test]
+fn a_name_without_its_stack_prefix_gets_a_suggestion() -> Result<()> {
+    local_scenario("cli-prefix", |scene| {
+        let node = scene.waxseal("node")?;
+        node.init(&[])?;
+        for kind in ["secret", "config"] {
+            (node.cli).ok_with_input(&[kind, "create", "shop_db_password"], b"x")?;
+            for command in [
+                "update", "inspect", "history", "ps", "rollback", "allow", "rm",
+            ] {
+                let said = (node.cli).fails_with_input(&[kind, command, "db_password"], b"y")?;
+                let hint = "db_password not found\nhint: did you mean \"shop_db_password\"?";
+                ensure!(said.contains(hint), "{kind} {command}: {said}");
+            }
+            let said = node.cli.fails(&[kind, "inspect", "word"])?;
+            ensure!(!said.contains("did you mean"), "{said}");
+        }
+        // Docker's clients get Docker's message.
+        let response = node.engine.call("GET", "/secrets/db_password", None)?;
+        ensure!(response.expect(404)?.json()?["message"] == "secret db_password not found");
+
+        ensure!(node.cli.ok_line("status")?.contains("service create"));
+        (node.cli).ok_line("service create --detach --replicas 0 --name shop_web true")?;
+        ensure!(!node.cli.ok_line("status")?.contains("service create"));
+        for command in ["inspect", "logs", "ps", "rm"] {
+            let said = node.cli.fails(&["service", command, "web"])?;
+            ensure!(said.contains("did you mean \"shop_web\"?"), "{said}");
+        }
+        Ok(())
+    })
+}
+
+#[test]
+fn data_from_a_windows_editor_is_stored_exactly_with_a_warning() -> Result<()> {
+    local_scenario("cli-encoding", |scene| {
+        let node = scene.waxseal("node")?;
+        node.init(&[])?;
+        node.cli
+            .ok_with_input(&["config", "create", "page"], b"x")?;
+        let said =
+            (node.cli).run_with_input(&["config", "update", "page"], b"\xef\xbb\xbfa\r\n")?;
+        ensure!(
+            said.code == 0 && said.err().contains("byte order mark"),
+            "{said:?}"
+        );
+        ensure!(node.engine.get("/configs/page")?["Spec"]["Data"] == "77u/YQ0K");
+        Ok(())
+    })
+}

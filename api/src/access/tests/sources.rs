@@ -152,3 +152,20 @@ async fn a_deployer_sees_only_the_dates_of_its_own_certificates() {
         assert_eq!(admin.get(&path).await.json().as_array().unwrap().len(), 2);
     }
 }
+
+#[tokio::test]
+async fn a_suggested_name_never_comes_from_another_stack() {
+    let world = World::new().await;
+    let (admin, deployer) = (world.user(Role::Admin), world.user(Role::Deployer));
+    for name in ["shop_token", "bank_token"] {
+        let secret = json!({"Name": name, "Data": "eA=="});
+        assert_eq!(admin.post("/secrets/create", &secret).await.status, 201);
+    }
+    for (client, hint) in [
+        (admin, r#"did you mean "bank_token" or "shop_token"?"#),
+        (deployer, r#"did you mean "shop_token"?"#),
+    ] {
+        let response = client.get("/secrets/token").await;
+        assert_eq!(response.headers["waxseal-hint"], hint);
+    }
+}

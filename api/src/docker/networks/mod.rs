@@ -27,7 +27,7 @@ use self::json::{Details, NetworkJson, STATUS_SINCE};
 use crate::{
     cluster::LocalNodeState,
     http::{
-        error::ApiError,
+        error::{ApiError, not_visible},
         extract::{Caller, Id, NamedVersion, Params, Visible},
         respond,
         routes::{Permission, Routes, doc},
@@ -90,7 +90,7 @@ fn lookup_network(state: &State, scope: &Scope, input: &str) -> Result<Arc<Netwo
                 shell_word(input)
             ),
         )),
-        Lookup::NotFound => Err(ApiError::not_found("network", input)),
+        Lookup::NotFound => Err(not_visible::<Network>(state, scope, "network", input)),
         Lookup::Ambiguous(matches) => Err(ApiError::bad_request(format!(
             "{matches} matches found based on ID prefix: network {input} is ambiguous"
         ))),

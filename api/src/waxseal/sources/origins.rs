@@ -26,7 +26,7 @@ use crate::{
     access::limits,
     cluster::ClusterError,
     http::{
-        error::{ApiError, Problem, found},
+        error::{ApiError, Problem, found, found_visible},
         extract::{Caller, Granted, Json},
         respond,
         routes::{Permission, Routes, doc},
@@ -149,7 +149,7 @@ async fn refresh(
         return Err(ApiError::bad_request(message).into());
     }
     let find = |state: &ClusterState, input: &String| {
-        let secret = found::<Secret>(grant.scope.find(state, input), "secret", input)?;
+        let secret = found_visible::<Secret>(state, &grant.scope, "secret", input)?;
         let name = secret_name(&secret);
         grant.check_name("secret", name)?;
         let instead = match secret.origin.as_deref() {

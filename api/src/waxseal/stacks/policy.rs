@@ -4,13 +4,13 @@ use axum::{extract::State, response::Response};
 use waxseal_api_types::stacks::{UsePolicy, UsePolicyRequest};
 use waxseal_cluster::{
     PayloadId, State as ClusterState,
-    access::owner_of,
+    access::{Scope, owner_of},
     objects::{self, SetUsePolicy, command::Op},
 };
 use waxseal_secrets::Kind;
 
 use crate::http::{
-    error::{ApiError, Problem, found},
+    error::{ApiError, Problem, found_visible},
     extract::{Caller, Id, Json},
     respond,
     routes::{Permission, Routes, doc},
@@ -115,8 +115,12 @@ fn edit_policy(
 
 fn id_of(state: &ClusterState, kind: Kind, input: &str) -> Result<String, ApiError> {
     Ok(match kind {
-        Kind::Secret => found(state.find_secret(input), "secret", input)?.id.clone(),
-        Kind::Config => found(state.find_config(input), "config", input)?.id.clone(),
+        Kind::Secret => found_visible::<objects::Secret>(state, &Scope::All, "secret", input)?
+            .id
+            .clone(),
+        Kind::Config => found_visible::<objects::Config>(state, &Scope::All, "config", input)?
+            .id
+            .clone(),
     })
 }
 
