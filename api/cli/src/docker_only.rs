@@ -1,4 +1,5 @@
-//! Recognizes the commands and flags that `docker` has and `waxseal` doesn't.
+//! Recognizes the commands and flags that users know from `docker` and other tools, but that
+//! `waxseal` doesn't have.
 
 use clap::error::{ContextKind, ErrorKind};
 
@@ -66,12 +67,39 @@ pub(crate) fn redirect(error: &clap::Error) -> Option<Failure> {
     let command = command.trim_start();
     let hint = if ["join-token worker", "join-token manager"].contains(&command) {
         format!("to print the cluster's regular token, run `waxseal swarm {command}`")
+    } else if let Some(availability) = availability(command) {
+        format!("run `waxseal node update --availability {availability} NODE`")
+    } else if word == "--json" && has_format(&path) {
+        "add `--format json` after the command instead".to_owned()
     } else if is_docker_only(&path, &word) {
         format!("run `docker {command}` instead, with the same socket or context")
     } else {
         return None;
     };
     Some(Failure::usage(format!("`waxseal {command}` is not supported")).hint(hint))
+}
+
+/// Returns the availability that a command such as `node drain` is meant to set.
+fn availability(command: &str) -> Option<&'static str> {
+    match command.strip_prefix("node ")? {
+        "drain" => Some("drain"),
+        "pause" | "cordon" => Some("pause"),
+        "activate" | "undrain" | "uncordon" => Some("active"),
+        _ => None,
+    }
+}
+
+/// Returns true if the command accepts `--format`, or has subcommands that may.
+fn has_format(path: &str) -> bool {
+    let root = crate::command();
+    let mut names = path.split_whitespace();
+    let command = names.try_fold(&root, |it, name| it.find_subcommand(name));
+    command.is_some_and(|it| {
+        it.has_subcommands()
+            || it
+                .get_arguments()
+                .any(|arg| arg.get_long() == Some("format"))
+    })
 }
 
 fn is_docker_only(path: &str, word: &str) -> bool {
