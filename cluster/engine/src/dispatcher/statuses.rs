@@ -12,7 +12,6 @@ use waxseal_cluster::{
     objects::{ExitHealth, Task, TaskState, TaskStatus},
     observed_state,
     plan::is_attachment,
-    versions::objects_of,
 };
 use waxseal_wire::assignments::AssignedSet;
 
@@ -120,8 +119,8 @@ impl Statuses {
         self.0.lock().stopped.insert(task_id.to_owned());
     }
 
-    /// Returns the container's ID if a task with secrets or configs has just exited. The
-    /// managers need to know why it stopped to decide whether those files caused a failure.
+    /// Returns the container's ID if a task has just exited. The engine's report doesn't say
+    /// whether the container was unhealthy, or was stopped from outside.
     pub(crate) fn container_to_inspect<'a>(
         &self,
         task_id: &str,
@@ -130,9 +129,9 @@ impl Statuses {
         let container = status.container.as_ref()?;
         let assigned = self.0.lock().assigned.clone();
         let is_relevant = match assigned {
-            Some(set) => (set.tasks.get(task_id)).is_some_and(|task| {
-                objects_of(task).next().is_some() && self.latest(task).state < status.state
-            }),
+            Some(set) => {
+                (set.tasks.get(task_id)).is_some_and(|task| self.latest(task).state < status.state)
+            }
             // After a reboot, the engine can report its tasks before the cluster has sent them.
             None => self.last_state(task_id) < Some(status.state()),
         };
