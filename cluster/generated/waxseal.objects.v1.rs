@@ -3253,6 +3253,9 @@ pub struct NodeProblem {
     pub code: ::prost::alloc::string::String,
     #[prost(string, tag = "2")]
     pub message: ::prost::alloc::string::String,
+    /// Such as `notice`. Empty if the code's usual severity applies.
+    #[prost(string, tag = "3")]
+    pub severity: ::prost::alloc::string::String,
 }
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
@@ -4496,6 +4499,12 @@ pub struct RefreshReport {
     /// True if several fields of the secret's reference changed on every read.
     #[prost(bool, tag = "8")]
     pub may_be_mismatched: bool,
+    /// Set if every refresh since this time has failed because the store was unavailable.
+    #[prost(message, optional, tag = "9")]
+    pub unavailable_since: ::core::option::Option<::prost_types::Timestamp>,
+    /// When the value is due to change, according to the last successful refresh.
+    #[prost(message, optional, tag = "10")]
+    pub changes_at: ::core::option::Option<::prost_types::Timestamp>,
 }
 /// Nested message and enum types in `RefreshReport`.
 pub mod refresh_report {

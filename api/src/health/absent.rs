@@ -9,10 +9,7 @@ use waxseal_cluster::{
     State, awaits_approval, date_time, hostname,
     objects::{Availability, Node, NodeRole, NodeState, Reachability},
     plan::is_revoked,
-    trust::{
-        absence::{Lockout, lockout},
-        unlock_key::name_or_id,
-    },
+    trust::absence::{Lockout, lockout},
 };
 
 use super::{Inputs, Refine, finding, node_subject, time};
@@ -44,30 +41,30 @@ pub(super) fn check(inputs: &Inputs, state: &State, findings: &mut Vec<Finding>)
             // Without a leader, the recorded state of a manager is outdated.
             (Some(probes), _) if is_member => probes
                 .get(&node.id)
-                .map(|problem| unresponsive(node, problem)),
+                .map(|problem| unresponsive(state, node, problem)),
             (None, _) if is_member && !inputs.has_leader() => None,
             (_, Some(Remedy::JoinThisSwarm)) if is_split => None,
             (_, Some(remedy)) => Some(describe(state, remedy, node, inputs.now)),
-            (_, None) => reconnecting(node).filter(|_| inputs.has_leader()),
+            (_, None) => reconnecting(state, node).filter(|_| inputs.has_leader()),
         };
         findings.extend(found.map(|finding| finding.about(node_subject(node))));
     }
 }
 
-fn unresponsive(node: &Node, cause: &str) -> Finding {
-    let name = name_or_id(node);
+fn unresponsive(state: &State, node: &Node, cause: &str) -> Finding {
+    let name = state.node_label(node);
     let text = format!("manager {name} is not responding: {cause}");
     let found = finding(Code::NodeDown, text).run(&["manager", "ls"]);
     found.fix(format!(
         "{}; if it is running, check the network and the firewalls",
-        start(node)
+        start(state, node)
     ))
 }
 
 /// The leader waits for such a node, and then marks it as down.
-fn reconnecting(node: &Node) -> Option<Finding> {
+fn reconnecting(state: &State, node: &Node) -> Option<Finding> {
     (node.status().state() != NodeState::Ready).then(|| {
-        let name = name_or_id(node);
+        let name = state.node_label(node);
         let found = finding(
             Code::NodeReconnecting,
             format!("node {name} isn't connected yet"),
@@ -140,8 +137,8 @@ fn was_replaced(state: &State, node: &Node, found_after: Duration) -> bool {
         })
 }
 
-fn start(node: &Node) -> String {
-    let name = name_or_id(node);
+fn start(state: &State, node: &Node) -> String {
+    let name = state.node_label(node);
     match node.manager_status {
         Some(_) => format!("start {name}, or run waxseal unlock on it if it is locked"),
         // The field is set from a recovery until the node's next session.
@@ -154,7 +151,7 @@ fn start(node: &Node) -> String {
 }
 
 fn describe(state: &State, remedy: Remedy, node: &Node, now: OffsetDateTime) -> Finding {
-    let (name, id) = (name_or_id(node), &*node.id);
+    let (name, id) = (state.node_label(node), &*node.id);
     // A manager that was left behind isn't marked as down right away.
     let remove: &[&str] = if is_down(node) {
         &["node", "rm", id]
@@ -196,9 +193,9 @@ fn describe(state: &State, remedy: Remedy, node: &Node, now: OffsetDateTime) -> 
 }
 
 fn down(state: &State, node: &Node, removal: &str, now: OffsetDateTime) -> Finding {
-    let name = name_or_id(node);
+    let name = state.node_label(node);
     let since = node.state_since.as_ref().and_then(date_time);
-    let mut fix = start(node);
+    let mut fix = start(state, node);
     let mut text = match since.filter(|_| is_down(node)) {
         Some(since) => {
             if now - since >= REMOVAL_DELAY {
@@ -219,7 +216,12 @@ fn down(state: &State, node: &Node, removal: &str, now: OffsetDateTime) -> Findi
     // A drained worker is down for maintenance.
     let is_drained = node.spec().availability() == Availability::Drain;
     if is_drained && node.manager_status.is_none() {
-        found.severity(Severity::Warning)
+        let is_recent = since.is_some_and(|since| now - since < REMOVAL_DELAY);
+        found.severity(if is_recent {
+            Severity::Notice
+        } else {
+            Severity::Warning
+        })
     } else {
         found
     }

@@ -2,10 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use waxseal_api_types::{
-    WarningCode as Code,
-    findings::{Finding, Severity},
-};
+use prost_types::Timestamp;
+use waxseal_api_types::{WarningCode as Code, findings::Finding};
 use waxseal_cluster::{
     PayloadId, State,
     objects::{Secret, Service, Task},
@@ -19,13 +17,12 @@ use super::{
     finding,
     secrets::abridged,
     subject,
+    urgency::WORK_TIME,
 };
 
 /// With the value `ignore`, this label turns off the warning for one secret or config.
 const EXPIRY_LABEL: &str = "waxseal.expiry";
 const MAX_NAMED_SERVICES: usize = 3;
-/// A first order and one retry normally finish within this time.
-const MAX_PENDING_SECS: i64 = 10 * 60;
 
 pub(super) fn check(inputs: &Inputs, state: &State, findings: &mut Vec<Finding>) {
     let objects = state
@@ -76,17 +73,12 @@ fn pending(inputs: &Inputs, state: &State, secret: &Secret) -> Option<Finding> {
             .fix(fix)
             .inspect(&["secret", "inspect", name])
     };
-    let is_overdue = inputs.now.unix_timestamp() - since >= MAX_PENDING_SECS;
-    let severity = if is_overdue {
-        Severity::Critical
-    } else {
-        Severity::Warning
+    let since = Timestamp {
+        seconds: since,
+        nanos: 0,
     };
-    Some(
-        found
-            .severity(severity)
-            .about(subject("secret", object.id, name)),
-    )
+    let found = inputs.unless_overdue(Some(since), WORK_TIME, found);
+    Some(found.about(subject("secret", object.id, name)))
 }
 
 /// Reports the worst of the versions that are in use.

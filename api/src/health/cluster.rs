@@ -9,16 +9,15 @@ use waxseal_ca::Verifier;
 use waxseal_cluster::{
     SigningCa, State, awaits_own_engine, counted, date_time,
     objects::{Cluster, KeyRotation, NodeRole, recovery::Cause},
-    plan::nodes_without_newest_keys,
+    plan::{is_uncertified, nodes_without_newest_keys},
     trust::{
         admission::{Blocker, blockers},
         ca_change::{is_signer_leaked, verifier_of},
-        change_policy, keys,
-        unlock_key::{self, name_or_id},
+        change_policy, keys, unlock_key,
     },
 };
 
-use super::{Inputs, Refine, finding, node_subject, time};
+use super::{Inputs, Refine, finding, node_subject, time, urgency::WORK_TIME};
 use crate::{
     json::common::timestamp_text,
     waxseal::{
@@ -29,8 +28,6 @@ use crate::{
 
 /// A nightly backup is overdue after this long.
 const MAX_BACKUP_AGE: Duration = Duration::hours(26);
-/// A rotation that takes longer than this is probably waiting for an operator.
-const ROTATION_TIMEOUT: Duration = Duration::minutes(10);
 
 pub(super) fn check(inputs: &Inputs, state: &State, findings: &mut Vec<Finding>) {
     let Some(cluster) = state.cluster() else {
@@ -39,7 +36,13 @@ pub(super) fn check(inputs: &Inputs, state: &State, findings: &mut Vec<Finding>)
     findings.extend(cluster.signer_trouble.as_ref().map(|trouble| {
         let (since, error) = (timestamp_text(trouble.since.as_ref()).0, &trouble.error);
         let text = format!("no certificates have been signed since {since}: {error}");
-        finding(Code::ExternalCaFailing, text)
+        let found = finding(Code::ExternalCaFailing, text);
+        // A certificate that is about to expire has its own finding.
+        if state.nodes().any(|node| is_uncertified(node)) {
+            found.severity(Severity::Critical)
+        } else {
+            found
+        }
     }));
     findings.extend(rejected_ca(inputs, state, cluster));
     findings.extend(recovery(state, cluster));
@@ -58,10 +61,16 @@ pub(super) fn check(inputs: &Inputs, state: &State, findings: &mut Vec<Finding>)
             .then(|| finding(Code::NodeCaCompromised, text))
     });
     findings.extend(leak.map(|found| for_production(inputs, found)));
-    if keys::unfinished_rotation(state) != KeyRotation::None {
-        let text = "`waxseal swarm rotate-keys` hasn't finished, so some old keys are still in use";
-        findings.push(finding(Code::KeyRotationUnfinished, text));
-    }
+    let text = "`waxseal swarm rotate-keys` hasn't finished, so some old keys are still in use";
+    let found = finding(Code::KeyRotationUnfinished, text);
+    findings.extend(match keys::unfinished_rotation(state) {
+        KeyRotation::None => None,
+        // Each step of the command changes the cluster's record.
+        KeyRotation::Routine => {
+            Some(inputs.unless_overdue(cluster.meta().updated_at, WORK_TIME, found))
+        }
+        KeyRotation::Compromised => Some(found),
+    });
     if !unlock_key::is_on(cluster) {
         findings.push(for_production(inputs, autolock_off(state)));
     }
@@ -193,7 +202,7 @@ fn approvals(inputs: &Inputs, state: &State, findings: &mut Vec<Finding>) {
         findings.push(found);
     }
     for (node, blockers) in blocked {
-        let name = name_or_id(node);
+        let name = state.node_label(node);
         if blockers.contains(&Blocker::UnsavedValues) {
             let text = format!(
                 "node {name} is waiting because its tasks have secret or config values that the \
@@ -225,7 +234,7 @@ fn root_rotation(inputs: &Inputs, state: &State, cluster: &Cluster) -> Option<Fi
         found = found.fix("approve each node that is waiting to rejoin");
         found = found.inspect(&["node", "returns"]);
     }
-    Some(unless_overdue(inputs, rotation.started_at.as_ref(), found))
+    Some(inputs.unless_overdue(rotation.started_at, WORK_TIME, found))
 }
 
 fn network_keys(inputs: &Inputs, state: &State, cluster: &Cluster) -> Option<Finding> {
@@ -240,19 +249,8 @@ fn network_keys(inputs: &Inputs, state: &State, cluster: &Cluster) -> Option<Fin
         let text = format!("the next network keys are waiting for {nodes}, such as {first}");
         let found = finding(Code::NetworkKeysWaiting, text);
         let found = found.fix(format!("check the daemon and Docker Engine on {first}"));
-        unless_overdue(inputs, keys.rotated_at.as_ref(), found)
+        inputs.unless_overdue(keys.rotated_at, WORK_TIME, found)
     })
-}
-
-fn unless_overdue(
-    inputs: &Inputs,
-    since: Option<&prost_types::Timestamp>,
-    finding: Finding,
-) -> Finding {
-    match since.and_then(date_time) {
-        Some(since) if inputs.now - since > ROTATION_TIMEOUT => finding,
-        _ => finding.in_progress(),
-    }
 }
 
 fn takeover(state: &State) -> Option<Finding> {
@@ -265,7 +263,10 @@ fn takeover(state: &State) -> Option<Finding> {
     Some(if takeover.is_frozen() {
         found("the cluster rejects changes while it is being handed back to Docker".to_owned())
     } else if let Some(node) = moving.next() {
-        found(format!("the takeover is waiting for {}", name_or_id(node)))
+        found(format!(
+            "the takeover is waiting for {}",
+            state.node_label(node)
+        ))
     } else {
         let text = "the managers' disks still hold Docker's copy of the keys and secrets";
         let fix = "if you won't move back to Docker, run waxseal takeover finish";

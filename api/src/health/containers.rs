@@ -2,7 +2,7 @@
 
 use waxseal_api_types::{
     WarningCode as Code,
-    findings::{Finding, Severity, Subject},
+    findings::{Finding, Severity},
 };
 use waxseal_cluster::{
     State, is_final,
@@ -24,7 +24,8 @@ pub(super) fn check(inputs: &Inputs, state: Option<&State>, findings: &mut Vec<F
             .iter()
             .filter(|_| inputs.is_admin());
         findings.extend(
-            own.filter_map(|problem| describe(problem, problem.kind(), inputs.own_subject())),
+            own.filter_map(|problem| describe(problem, problem.kind(), &inputs.hostname))
+                .map(|found| found.about(inputs.own_subject())),
         );
         return;
     };
@@ -46,12 +47,12 @@ pub(super) fn check(inputs: &Inputs, state: Option<&State>, findings: &mut Vec<F
                 Kind::Renamed if task.is_none_or(|task| is_final(task)) => Kind::LeftRunning,
                 kind => kind,
             };
-            let found = describe(problem, kind, node_subject(node));
+            let Some(found) = describe(problem, kind, &state.node_label(node)) else {
+                continue;
+            };
             findings.extend(match service {
-                Some(it) => {
-                    found.map(|found| found.about(subject("service", &it.id, service_name(it))))
-                }
-                None => found.filter(|_| inputs.is_admin()),
+                Some(it) => Some(found.about(subject("service", &it.id, service_name(it)))),
+                None => inputs.is_admin().then(|| found.about(node_subject(node))),
             });
         }
     }
@@ -68,16 +69,16 @@ fn may_have_run(node: &Node, service: &Service) -> bool {
         .any(allows)
 }
 
-fn describe(problem: &ContainerProblem, kind: Kind, node: Subject) -> Option<Finding> {
+fn describe(problem: &ContainerProblem, kind: Kind, host: &str) -> Option<Finding> {
     let id: String = problem.container_id.chars().take(SHORT_ID_CHARS).collect();
-    let (task, host) = (&problem.task_name, &node.name);
+    let task = &problem.task_name;
     let found = |code, text| {
         finding(
             code,
             format!("the container of task {task} on {host} {text}"),
         )
     };
-    let found = match kind {
+    Some(match kind {
         Kind::Paused => found(Code::ContainerNotRunning, "is paused").fix(format!(
             "if a backup or docker commit is running, wait for it to finish; otherwise, \
              run docker unpause {id} on {host}, or ask an administrator to run it"
@@ -100,6 +101,5 @@ fn describe(problem: &ContainerProblem, kind: Kind, node: Subject) -> Option<Fin
         .fix(format!("run docker rename {id} {task} on {host}"))
         .severity(Severity::Warning),
         Kind::Unknown => return None,
-    };
-    Some(found.about(node))
+    })
 }

@@ -4,14 +4,14 @@
 use time::{Duration, OffsetDateTime};
 use waxseal_api_types::{
     WarningCode as Code,
-    findings::{Finding, Severity, Subject},
+    findings::{Finding, Severity},
 };
 use waxseal_cluster::{
     State, date_time,
     objects::{LimitedToken, Node, NodeReport, NodeState, User},
     plan::is_revoked,
     shell_word,
-    trust::{expiry::Holders, unlock_key::name_or_id},
+    trust::expiry::Holders,
 };
 
 use super::{Inputs, Refine, finding, node_subject, subject, time};
@@ -68,22 +68,15 @@ pub(super) fn authorities(inputs: &Inputs, state: &State) -> impl Iterator<Item 
         })
 }
 
-pub(super) fn api_certificate(
-    inputs: &Inputs,
-    report: &NodeReport,
-    node: Subject,
-) -> Option<Finding> {
+pub(super) fn api_certificate(inputs: &Inputs, report: &NodeReport, name: &str) -> Option<Finding> {
     let end = date_time(report.api_certificate_expiration.as_ref()?)?;
-    let what = format!("a certificate for the TLS port on {}", node.name);
-    Some(
-        expiring(
-            inputs,
-            Code::ApiCertificateExpiring,
-            &what,
-            end,
-            LONG_NOTICE,
-        )?
-        .about(node),
+    let what = format!("a certificate for the TLS port on {name}");
+    expiring(
+        inputs,
+        Code::ApiCertificateExpiring,
+        &what,
+        end,
+        LONG_NOTICE,
     )
 }
 
@@ -136,7 +129,7 @@ fn node_certificate(inputs: &Inputs, state: &State, node: &Node) -> Option<Findi
     {
         return None;
     }
-    let name = name_or_id(node);
+    let name = state.node_label(node);
     let what = format!("the certificate of node {name}");
     let found = expiring(inputs, Code::NodeCertificateExpiring, &what, end, notice)?;
     let found = if is_connected {

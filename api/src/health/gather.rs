@@ -13,7 +13,7 @@ use waxseal_cluster::{
 };
 
 use super::{Findings, Inputs, Reports, diagnose};
-use crate::cluster::{ClusterError, NodeControl, Store};
+use crate::cluster::{ClusterError, LocalNodeState, NodeControl, Store};
 
 /// Timeout for each call to the leader.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -76,16 +76,18 @@ pub async fn check(node: &dyn NodeControl, store: &dyn Store, request: &Request)
             Some(group) if group.leader.is_some() => ask_leader(store).await,
             _ => None,
         };
-        // An ordinary election isn't a problem, so a thorough check waits for it to end.
-        let is_settled = reports
-            .as_ref()
-            .is_some_and(|reports| reports.is_complete && !reports.awaits_nodes)
-            && node.has_session();
-        if group.is_none()
-            || request.reach != Reach::Managers
-            || is_settled
-            || Instant::now() >= deadline
-        {
+        // An ordinary election isn't a problem, so a thorough check waits for it to end. The same
+        // goes for the new session that follows a renewal.
+        let is_settled = match &group {
+            Some(_) => {
+                reports
+                    .as_ref()
+                    .is_some_and(|it| it.is_complete && !it.awaits_nodes)
+                    && node.has_session()
+            }
+            None => node.has_session() || node.local().state != LocalNodeState::Active,
+        };
+        if request.reach != Reach::Managers || is_settled || Instant::now() >= deadline {
             break reports;
         }
         sleep(RETRY_INTERVAL).await;

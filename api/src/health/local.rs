@@ -3,8 +3,6 @@
 use waxseal_api_types::{WarningCode as Code, findings::Finding};
 use waxseal_cluster::State;
 
-use waxseal_cluster::trust::unlock_key::name_or_id;
-
 use super::{
     Inputs, Reach, Refine, Situation, finding, is_about_reporter, next_steps, node_subject, subject,
 };
@@ -23,6 +21,7 @@ pub(super) fn findings(inputs: &Inputs, cluster: Option<&State>) -> Vec<Finding>
 fn from_warning(inputs: &Inputs, cluster: Option<&State>, warning: &Warning) -> Finding {
     let (local, code) = (&inputs.local, warning.code);
     let mut found = finding(code, &warning.message);
+    found.severity = warning.severity.unwrap_or(found.severity);
     let is_about_node = matches!(
         code,
         Code::NoSession | Code::RejoinPending | Code::RaftDiskFull | Code::RaftLogProblem
@@ -45,6 +44,7 @@ fn from_warning(inputs: &Inputs, cluster: Option<&State>, warning: &Warning) -> 
         Code::RejoinPending if local.situation == Some(Situation::NeedsRejoin) => {
             with_next_steps(inputs, found)
         }
+        Code::UnlockMethodFailing if local.is_unlocking() => with_next_steps(inputs, found),
         Code::UnlockMethodFailing if local.state == LocalNodeState::Locked => found.fix(
             "unlock this manager with waxseal unlock; repair the method only if this warning \
              remains once a majority of the managers is unlocked",
@@ -68,7 +68,11 @@ fn with_next_steps(inputs: &Inputs, finding: Finding) -> Finding {
 }
 
 fn state(inputs: &Inputs, cluster: Option<&State>) -> Option<Finding> {
-    let (local, group, name) = (&inputs.local, inputs.group.as_ref(), &inputs.hostname);
+    let (local, group, name) = (
+        &inputs.local,
+        inputs.group.as_ref(),
+        inputs.own_name(cluster),
+    );
     let is_explained = local.has_warning(Code::NoSession) && inputs.is_admin();
     let (code, text) = match (local.state, group) {
         (LocalNodeState::Inactive, _) => (Code::NotInCluster, format!("{name} isn't in a cluster")),
@@ -116,7 +120,13 @@ fn state(inputs: &Inputs, cluster: Option<&State>) -> Option<Finding> {
                 .then(|| finding(Code::CheckIncomplete, text));
         }
     };
-    let found = finding(code, text).about(inputs.own_subject());
+    let mut found = finding(code, text).about(inputs.own_subject());
+    // A worker that is being promoted keeps working, and the quorum doesn't depend on it yet.
+    let is_manager = (local.remote_managers.iter()).any(|(id, _)| *id == local.node_id);
+    if local.state == LocalNodeState::Active && local.entering && inputs.has_session && !is_manager
+    {
+        found = found.in_progress();
+    }
     Some(if !inputs.is_admin() {
         found.fix(format!(
             "ask an administrator to run waxseal doctor on {name}"
@@ -134,8 +144,8 @@ fn state(inputs: &Inputs, cluster: Option<&State>) -> Option<Finding> {
 /// Returns the fix for managers that are running but have no leader.
 fn election_fix(inputs: &Inputs, cluster: Option<&State>) -> String {
     let name = |id: &String| {
-        let node = cluster.and_then(|state| state.node(id));
-        node.map_or_else(|| id.clone(), |node| name_or_id(node).to_owned())
+        let label = cluster.and_then(|state| Some(state.node_label(state.node(id)?)));
+        label.unwrap_or_else(|| id.clone())
     };
     let is_running = |id: &String| inputs.probes.iter().all(|failed| !failed.contains_key(id));
     let slow = inputs.group.iter().flat_map(|group| &group.slow_disks);

@@ -10,7 +10,7 @@ use waxseal_cluster::{
     timestamp,
     trust::{
         peer_unlock,
-        unlock_key::{self, is_reachable, name_or_id},
+        unlock_key::{self, is_reachable},
     },
 };
 
@@ -32,7 +32,7 @@ pub(super) fn check(inputs: &Inputs, state: &State, findings: &mut Vec<Finding>)
         );
         findings.push(finding(Code::QuorumAtRisk, text));
     }
-    findings.extend(state.nodes().filter_map(|it| promotion(it)));
+    findings.extend(state.nodes().filter_map(|it| promotion(state, it)));
     if state.cluster().is_some_and(|it| unlock_key::is_on(it)) {
         // This manager is running, even if the leader hasn't recorded that yet.
         let running =
@@ -52,12 +52,12 @@ fn count(state: &State) -> (usize, usize) {
     (managers(state).count(), up.count())
 }
 
-fn promotion(node: &Node) -> Option<Finding> {
+fn promotion(state: &State, node: &Node) -> Option<Finding> {
     let is_waiting = node.spec().desired_role() == NodeRole::Manager
         && node.manager_status.is_none()
         && node.status().state() == NodeState::Ready;
     is_waiting.then(|| {
-        let name = name_or_id(node);
+        let name = state.node_label(node);
         let text =
             format!("node {name} has the manager role, but hasn't joined the other managers yet");
         finding(Code::PromotionWaiting, text).about(node_subject(node))
@@ -71,7 +71,7 @@ fn restart(inputs: &Inputs, state: &State, node: &Node) -> Option<Finding> {
     if report.unlock_method_works {
         return None;
     }
-    let name = name_or_id(node);
+    let name = state.node_label(node);
     let (reason, fix) = if peer_unlock::policy(state).is_some() {
         peer_obstacle(inputs, state, node)?
     } else if report.has_unlock_method {

@@ -1,8 +1,8 @@
 //! The health model. One pure function, `diagnose`, turns the cluster's state and the nodes'
 //! reports into findings, and every interface shows those findings.
 //!
-//! `gather` collects the inputs, `catalog` describes each code, and the other modules hold the
-//! rules. A node observes its own host and passes the results in as warnings.
+//! `gather` collects the inputs, `catalog` describes each code, `urgency` rates unfinished work,
+//! and the other modules hold the rules. A node observes its own host and passes the results in as warnings.
 
 mod absent;
 mod catalog;
@@ -17,8 +17,10 @@ mod nodes;
 mod production;
 mod secrets;
 mod services;
+mod sources;
 #[cfg(test)]
 mod tests;
+mod urgency;
 
 use std::collections::BTreeMap;
 
@@ -32,7 +34,7 @@ use waxseal_cluster::{
     access::{Grant, Scope},
     identity,
     objects::{Node, NodeReport, Role},
-    shell_word, sources,
+    shell_word,
     trust::unlock_key::name_or_id,
 };
 
@@ -40,6 +42,7 @@ pub(crate) use self::{catalog::next_steps, cluster::describe_exposure};
 pub use self::{
     catalog::{Situation, finding, is_about_reporter, manager_warning},
     gather::{Reach, Request, check},
+    urgency::retry_severity,
 };
 use crate::{
     cluster::{LocalNode, ManagerGroup},
@@ -75,7 +78,7 @@ pub(crate) struct Reports {
     /// By node ID.
     pub(crate) nodes: BTreeMap<String, NodeReport>,
     pub(crate) identities: identity::Reports,
-    pub(crate) refreshes: sources::Reports,
+    pub(crate) refreshes: waxseal_cluster::sources::Reports,
 }
 
 /// The result of a health check.
@@ -106,6 +109,7 @@ pub(crate) fn diagnose(inputs: &Inputs, state: Option<&State>) -> Findings {
         cluster::check(inputs, state, &mut all);
         services::check(inputs, state, &mut all);
         secrets::check(inputs, state, &mut all);
+        sources::check(inputs, state, &mut all);
         certificates::check(inputs, state, &mut all);
         expirations::check(inputs, state, &mut all);
         if inputs.request.production {
@@ -116,13 +120,16 @@ pub(crate) fn diagnose(inputs: &Inputs, state: Option<&State>) -> Findings {
         all.extend(production::unchecked(inputs));
     }
     containers::check(inputs, state, &mut all);
-    own.extend(expirations::api_certificate(
-        inputs,
-        &inputs.own_report,
-        inputs.own_subject(),
-    ));
+    own.extend(
+        expirations::api_certificate(inputs, &inputs.own_report, &inputs.own_name(state))
+            .map(|finding| finding.about(inputs.own_subject())),
+    );
     for findings in [&mut own, &mut all] {
         findings.retain(|finding| inputs.is_admin() || catalog::is_public(finding.code));
+        if let Some(state) = state {
+            let adjust = |finding| urgency::in_context(inputs, state, finding);
+            *findings = std::mem::take(findings).into_iter().map(adjust).collect();
+        }
         findings.sort_by_key(order);
     }
     let coverage = match (state, &inputs.reports) {
@@ -236,6 +243,13 @@ impl Inputs<'_> {
             return Some(&self.own_report);
         }
         self.reports.as_ref()?.nodes.get(node_id)
+    }
+
+    /// Returns this node's name for messages.
+    fn own_name(&self, state: Option<&State>) -> String {
+        let label =
+            state.and_then(|state| Some(state.node_label(state.node(&self.local.node_id)?)));
+        label.unwrap_or_else(|| self.hostname.clone())
     }
 
     fn own_subject(&self) -> Subject {

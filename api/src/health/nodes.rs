@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use waxseal_api_types::{
     WarningCode as Code,
-    findings::{Finding, Severity, Subject},
+    findings::{Finding, Severity},
 };
 use waxseal_cluster::{
     State, counted, is_waxseal_node,
@@ -14,7 +14,6 @@ use waxseal_cluster::{
         PLUGIN_NO_OVERLAY, has_limitation,
     },
     reported_feature_level,
-    trust::unlock_key::name_or_id,
 };
 
 use super::{Inputs, Refine, expirations, finding, is_about_reporter, node_subject};
@@ -34,33 +33,32 @@ pub(super) fn check(inputs: &Inputs, state: &State, findings: &mut Vec<Finding>)
             let mut problems = report.iter().flat_map(|report| &report.problems);
             problems.any(|problem| Code::from_name(&problem.code) == code)
         };
+        let (name, mut found) = (state.node_label(node), Vec::new());
         if let Some(report) = report.filter(|_| node.id != inputs.local.node_id) {
-            findings.extend(reported(node, report));
-            findings.extend(expirations::api_certificate(
-                inputs,
-                report,
-                node_subject(node),
-            ));
+            found.extend(reported(&name, report));
+            found.extend(expirations::api_certificate(inputs, report, &name));
         }
         let is_explained = has(Code::EngineUnavailable) || has(Code::EngineLiveRestore);
-        findings.extend(engine(node).filter(|_| !is_explained));
+        found.extend(engine(node, &name).filter(|_| !is_explained));
         if !has(Code::ClockSkew) {
-            findings.extend(clock(inputs, node));
+            found.extend(clock(inputs, node, &name));
         }
+        findings.extend(found.into_iter().map(|it| it.about(node_subject(node))));
     }
     findings.extend(versions(state));
 }
 
 /// A node chooses the text of its report, so nothing in that text becomes a command.
-fn reported<'a>(node: &'a Node, report: &'a NodeReport) -> impl Iterator<Item = Finding> + 'a {
-    report.problems.iter().filter_map(|problem| {
+fn reported(name: &str, report: &NodeReport) -> impl Iterator<Item = Finding> {
+    report.problems.iter().filter_map(move |problem| {
         let code = Code::from_name(&problem.code);
-        let text = format!("node {} reports: {}", name_or_id(node), problem.message);
-        is_about_reporter(code).then(|| finding(code, text).about(node_subject(node)))
+        let mut found = finding(code, format!("node {name} reports: {}", problem.message));
+        found.severity = Severity::from_name(&problem.severity).unwrap_or(found.severity);
+        is_about_reporter(code).then_some(found)
     })
 }
 
-fn engine(node: &Node) -> Option<Finding> {
+fn engine(node: &Node, name: &str) -> Option<Finding> {
     let (_, problem) = [
         (
             PLUGIN_ENGINE_LOST,
@@ -75,11 +73,11 @@ fn engine(node: &Node) -> Option<Finding> {
     ]
     .into_iter()
     .find(|(plugin, _)| has_limitation(node, plugin))?;
-    let text = format!("the Docker Engine on {} {problem}", name_or_id(node));
-    Some(finding(Code::EngineUnavailable, text).about(node_subject(node)))
+    let text = format!("the Docker Engine on {name} {problem}");
+    Some(finding(Code::EngineUnavailable, text))
 }
 
-fn clock(inputs: &Inputs, node: &Node) -> Option<Finding> {
+fn clock(inputs: &Inputs, node: &Node, name: &str) -> Option<Finding> {
     let reports = inputs.reports.as_ref()?;
     let ahead_millis = match reports.nodes.get(&node.id) {
         Some(report) => report.ahead_millis,
@@ -87,7 +85,7 @@ fn clock(inputs: &Inputs, node: &Node) -> Option<Finding> {
         // A stock engine's reports can arrive late, which looks like a clock that is behind.
         None => node.clock.as_ref()?.ahead_millis.max(0),
     };
-    let mut found = skew(ahead_millis, node_subject(node))?;
+    let mut found = skew(ahead_millis, name)?;
     if !is_waxseal_node(node) {
         found.fix += "; to update this result, restart the engine and run a task on it";
     }
@@ -96,10 +94,13 @@ fn clock(inputs: &Inputs, node: &Node) -> Option<Finding> {
 
 /// Checks a worker's own clock, using the offset that the leader last measured.
 pub(super) fn own_clock(inputs: &Inputs) -> Option<Finding> {
-    skew(inputs.own_report.ahead_millis, inputs.own_subject()).filter(|_| inputs.has_session)
+    let found = skew(inputs.own_report.ahead_millis, &inputs.hostname)?;
+    inputs
+        .has_session
+        .then(|| found.about(inputs.own_subject()))
 }
 
-fn skew(ahead_millis: i64, node: Subject) -> Option<Finding> {
+fn skew(ahead_millis: i64, name: &str) -> Option<Finding> {
     let seconds = ahead_millis.unsigned_abs() / 1000;
     let severity = match seconds {
         ..CLOCK_WARNING_SECS => return None,
@@ -111,11 +112,10 @@ fn skew(ahead_millis: i64, node: Subject) -> Option<Finding> {
     } else {
         "behind"
     };
-    let (name, offset) = (&node.name, counted(seconds, "second"));
+    let offset = counted(seconds, "second");
     let text = format!("the clock on {name} is {offset} {direction} the leader's");
     let fix = format!("synchronize the clocks on {name} and the leader");
-    let found = finding(Code::ClockSkew, text).about(node);
-    Some(found.severity(severity).fix(fix))
+    Some(finding(Code::ClockSkew, text).severity(severity).fix(fix))
 }
 
 /// Managers of different versions hold back features. An older worker is only worth a notice.

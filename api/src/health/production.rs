@@ -10,7 +10,6 @@ use waxseal_cluster::{
         unplaceable,
     },
     service_name, shell_word, task_name,
-    trust::unlock_key::name_or_id,
 };
 use waxseal_secrets::variables::plaintext_password;
 
@@ -27,7 +26,7 @@ pub(super) fn check(inputs: &Inputs, state: &State, findings: &mut Vec<Finding>)
         findings.push(finding(Code::TooFewManagers, text));
     }
     for node in state.nodes() {
-        let name = name_or_id(node);
+        let name = state.node_label(node);
         let lacks_metrics = inputs.report(&node.id).is_some_and(|report| {
             // A node that can't use its address reports the error itself.
             let mut codes = report.problems.iter().map(|it| Code::from_name(&it.code));
@@ -76,7 +75,7 @@ fn allows_root(state: &State, node: &Node) -> bool {
 fn forbidden_task(state: &State, node: &Node) -> Option<Finding> {
     let mut tasks = state.tasks_of_node(&node.id);
     let task = tasks.find(|task| !is_final(task) && breaks_native_policy(state, task, node))?;
-    let (task, node) = (task_name(task), name_or_id(node));
+    let (task, node) = (task_name(task), state.node_label(node));
     let text = format!("native task {task} still runs on {node}, but it isn't allowed to restart");
     Some(finding(Code::RootNativeTasks, text).fix(
         "remove its service, or give the service a --user other than root and set native-tasks to \
@@ -95,7 +94,11 @@ fn application_task(inputs: &Inputs, state: &State, node: &Node) -> Option<Findi
     let task = tasks.find(|it| {
         is_wanted(it) && !is_final(it) && !is_attachment(it) && it.slot != 0 && !chooses_role(it)
     })?;
-    let text = format!("manager {} runs task {}", name_or_id(node), task_name(task));
+    let text = format!(
+        "manager {} runs task {}",
+        state.node_label(node),
+        task_name(task)
+    );
     // Ask the scheduler, because the constraint must not leave the service without a node.
     let mut moved = Service::clone(state.service(&task.service_id)?);
     let template = moved.spec.as_mut()?.task.as_mut()?;

@@ -1,25 +1,22 @@
-//! Rules for secrets and configs: their versions, their sources, and values that could be lost.
+//! Rules for secrets and configs: their versions, and values that could be lost.
 
 use std::{borrow::Borrow, collections::BTreeSet};
 
 use ::time::Duration;
 use waxseal_api_types::{
     WarningCode as Code,
-    findings::{Finding, Severity, Subject},
+    findings::{Finding, Severity},
 };
 use waxseal_cluster::{
-    PayloadId, State, counted, date_time, held_version, is_final, node_name,
-    objects::{ReadState, RefreshReport, Secret, Task, VersionHistory},
+    PayloadId, State, counted, date_time, held_version, is_final,
+    objects::{ReadState, Task, VersionHistory, VersionRecord},
     plan::{DeliveryState, delivery_state},
-    secret_name, shell_word,
-    sources::Reports,
-    task_name,
+    shell_word, task_name,
     versions::{OverwriteBlocker, order_problem},
 };
 use waxseal_secrets::Kind;
 
-use super::{Inputs, Refine, cluster::with_backup_command, finding, subject, time};
-use crate::waxseal::sources::mismatch;
+use super::{Inputs, Refine, cluster::with_backup_command, finding, subject};
 
 /// How long a program may take to notice that a file has changed.
 const READ_TIMEOUT: Duration = Duration::minutes(10);
@@ -38,8 +35,8 @@ pub(super) fn check(inputs: &Inputs, state: &State, findings: &mut Vec<Finding>)
     for id in state.versioned() {
         if let Some(object) = Versioned::find(inputs, state, id) {
             let found = [
-                object.rejected(),
-                object.rolled_back(state),
+                object.rejected(inputs),
+                object.rolled_back(inputs, state),
                 object.invalid_value(state),
                 object.rollout(state),
                 object.unread(inputs, state),
@@ -52,9 +49,6 @@ pub(super) fn check(inputs: &Inputs, state: &State, findings: &mut Vec<Finding>)
     }
     newer_data(state, findings);
     findings.extend(generated_without_backup(state));
-    if let Some(reports) = &inputs.reports {
-        sources(inputs, state, &reports.refreshes, findings);
-    }
 }
 
 impl<'a> Versioned<'a> {
@@ -77,16 +71,18 @@ impl<'a> Versioned<'a> {
         finding.inspect(&[self.kind.as_str(), command, self.name])
     }
 
-    /// The finding omits the reason, because that names a task that may belong to another stack.
-    fn rejected(&self) -> Option<Finding> {
+    fn rejected(&self, inputs: &Inputs) -> Option<Finding> {
         let current = self.history.current().filter(|it| it.is_rejected())?;
         let (kind, name, version) = (self.kind, self.name, current.number);
-        let text = format!("a task failed with version {version} of {kind} {name}");
+        let text = format!(
+            "a task failed with version {version} of {kind} {name}{}",
+            reason(inputs, current)
+        );
         Some(roll_back(finding(Code::VersionRejected, text), kind, name))
     }
 
     /// Neither a scheduled refresh nor a detached deploy reports that its data was rolled back.
-    fn rolled_back(&self, state: &State) -> Option<Finding> {
+    fn rolled_back(&self, inputs: &Inputs, state: &State) -> Option<Finding> {
         let history = self.history;
         let mut versions = history.versions.iter();
         let last = versions
@@ -99,8 +95,10 @@ impl<'a> Versioned<'a> {
             [history.chosen_at(), last.created_at].map(|at| at.as_ref().and_then(date_time));
         (decided <= created).then(|| {
             let (kind, name) = (self.kind, self.name);
-            let text =
-                format!("the latest version of {kind} {name} was rolled back after a task failed");
+            let text = format!(
+                "the latest version of {kind} {name} was rolled back after a task failed{}",
+                reason(inputs, last)
+            );
             let found = self.inspect(finding(Code::SecretRolledBack, text), "history");
             if last.deployed || has_origin {
                 found
@@ -120,10 +118,13 @@ impl<'a> Versioned<'a> {
                 && !delivery_state(state, task, object).is_pending()
         })?;
         let text = format!(
-            "task {} keeps a value that its store has invalidated",
-            task_name(task)
+            "task {} keeps a value of secret {} that its store has invalidated",
+            task_name(task),
+            self.name
         );
-        Some(self.inspect(finding(Code::TaskHasInvalidValue, text), "ps"))
+        let service = shell_word(&task.service_annotations().name);
+        let fix = format!("replace the task with waxseal service update --force {service}");
+        Some(self.inspect(finding(Code::TaskHasInvalidValue, text).fix(fix), "ps"))
     }
 
     /// Ignores tasks that started with the version, because they can't be using an older value.
@@ -177,7 +178,7 @@ impl<'a> Versioned<'a> {
                 found.severity(Severity::Notice)
             }
             (0, _) => finding(Code::VersionRollingOut, of(pending) + " yet").in_progress(),
-            _ if self.rejected().is_some() => return None,
+            _ if self.history.current().is_some_and(|it| it.is_rejected()) => return None,
             _ => finding(
                 Code::VersionBlocked,
                 of(blocked) + ", and the rollout is stuck",
@@ -188,6 +189,16 @@ impl<'a> Versioned<'a> {
             ),
         };
         Some(self.inspect(found, "ps"))
+    }
+}
+
+/// Only administrators see why a version was rejected, because the reason names a task that may
+/// belong to another stack.
+fn reason(inputs: &Inputs, version: &VersionRecord) -> String {
+    if inputs.is_admin() {
+        format!(" ({})", version.problem)
+    } else {
+        String::new()
     }
 }
 
@@ -209,7 +220,11 @@ fn newer_data(state: &State, findings: &mut Vec<Finding>) {
     let objects: BTreeSet<_> = newer.map(|(object, _)| object).collect();
     findings.extend(objects.into_iter().filter_map(|object| {
         let name = &state.payload_annotations(object)?.name;
-        let text = "a task holds newer data than the managers and will lose it when it restarts";
+        let text = format!(
+            "a task holds newer data for {} {name} than the managers, and will lose it when it \
+             restarts",
+            object.kind
+        );
         let found =
             finding(Code::TaskHasNewerData, text).inspect(&[object.kind.as_str(), "ps", name]);
         Some(found.about(subject(object.kind.as_str(), object.id, name)))
@@ -231,68 +246,5 @@ pub(super) fn abridged(names: &[impl Borrow<str>], limit: usize) -> String {
     match names.split_at_checked(limit) {
         Some((first, rest @ [_, ..])) => format!("{}, and {} more", first.join(", "), rest.len()),
         _ => names.join(", "),
-    }
-}
-
-fn secret_subject(secret: &Secret) -> Subject {
-    subject("secret", &secret.id, secret_name(secret))
-}
-
-/// Administrators get one finding for each source. Other roles get one for each of their secrets.
-fn sources(inputs: &Inputs, state: &State, reports: &Reports, findings: &mut Vec<Finding>) {
-    for (secret, origin) in state.secrets_with_origin() {
-        let Some(report) = reports.get(&secret.id) else {
-            continue;
-        };
-        let (name, error) = (secret_name(secret), &report.error);
-        let text = match origin.generated() {
-            _ if !report.is_failing() || !inputs.scope().owns(name) => None,
-            Some(_) => Some(format!("the scheduled rotation of {name} failed: {error}")),
-            None if inputs.is_admin() => None,
-            None => Some(format!("secret {name} can't be refreshed: {error}")),
-        };
-        let failing = text.map(|text| finding(Code::SecretRefreshFailing, text));
-        let mismatched =
-            mismatch(secret, report).map(|reason| finding(Code::SecretFieldsMismatched, reason));
-        let found = failing.into_iter().chain(mismatched);
-        findings.extend(found.map(|finding| finding.about(secret_subject(secret))));
-    }
-    if !inputs.is_admin() {
-        return;
-    }
-    for (source, health) in state
-        .sources()
-        .zip(state.source_health(reports).into_values())
-    {
-        let name = &source.name;
-        if let Some(report) = health.last_failure.filter(RefreshReport::is_failing) {
-            let success = match health.succeeded_at.as_ref().and_then(date_time) {
-                Some(at) => format!("its last success was at {}", time(at)),
-                None => "no refresh has succeeded on the current leader".to_owned(),
-            };
-            let text = format!(
-                "source {name} can't refresh {}; tasks keep the last value, {success}, and the \
-                 last error is: {}",
-                counted(health.failing, "secret"),
-                report.error
-            );
-            let mut found = finding(Code::SecretRefreshFailing, text);
-            if source.acme.is_some() {
-                found = found.fix(format!(
-                    "fix the cause, and run waxseal secret refresh --source {name}"
-                ));
-            }
-            findings.push(found.about(subject("source", "", name)));
-        }
-        let lacking = state.managers_without_program(source).map(node_name);
-        let lacking = lacking.collect::<Vec<_>>().join(", ");
-        if let Some(program) = source.program().filter(|_| !lacking.is_empty()) {
-            let text = "a manager can't read from that source without a program";
-            let fix = format!(
-                "add {program} to secret-commands in daemon.json and reload the daemon on {lacking}"
-            );
-            let found = finding(Code::SourceProgramMissing, text).fix(fix);
-            findings.push(found.about(subject("source", "", name)));
-        }
     }
 }

@@ -61,6 +61,7 @@ impl World {
         let problem = |code: &String| NodeProblem {
             code: code.clone(),
             message: TEXT.to_owned(),
+            ..NodeProblem::default()
         };
         let report = NodeReport {
             node_id: self.worker.clone(),
@@ -426,4 +427,52 @@ async fn a_changed_value_that_stays_unread_is_a_notice() {
         None,
         "it started with the value"
     );
+}
+
+#[test]
+fn a_retry_gets_more_serious_as_its_time_runs_out() {
+    let (hour, day) = (Duration::HOUR, Duration::DAY);
+    for (left, lifetime, expected) in [
+        (day * 28, day * 90, Severity::Notice),
+        (day * 6, day * 90, Severity::Warning),
+        (hour * 23, day * 90, Severity::Critical),
+        (hour * 11, day, Severity::Warning),
+        (hour * 5, day, Severity::Critical),
+        (-hour, day, Severity::Critical),
+    ] {
+        assert_eq!(
+            super::retry_severity(left, lifetime),
+            expected,
+            "{left} of {lifetime}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn a_failed_refresh_is_rated_by_what_the_tasks_stand_to_lose() {
+    let mut world = World::new().await;
+    let secret = json!({"Name": "key", "Driver": {"Name": "generate"}});
+    let response = Client::of(&world.cluster)
+        .post("/secrets/create", &secret)
+        .await;
+    let created: serde_json::Value = serde_json::from_str(&response.text).unwrap();
+    let now = world.cluster.now();
+    let at = |minutes: Option<i64>| minutes.map(|it| timestamp(now + Duration::minutes(it)));
+    for (unavailable_since, changes_at, expected) in [
+        (Some(-1), None, Severity::Notice),
+        (Some(-1), Some(60), Severity::Notice),
+        (Some(-11), Some(60), Severity::Warning),
+        (None, None, Severity::Warning),
+        (Some(-1), Some(0), Severity::Critical),
+    ] {
+        let mut report = RefreshReport::default();
+        report.set_outcome(Outcome::Failed);
+        (report.unavailable_since, report.changes_at) = (at(unavailable_since), at(changes_at));
+        world.refreshes = [(created["ID"].as_str().unwrap().to_owned(), report)].into();
+        let found = world.find(Code::SecretRefreshFailing).unwrap();
+        assert_eq!(
+            found.severity, expected,
+            "{unavailable_since:?} {changes_at:?}"
+        );
+    }
 }

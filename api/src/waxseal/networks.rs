@@ -83,7 +83,7 @@ async fn progress(State(api): State<ApiState>) -> Result<Response, Problem> {
         let owned = |names: Vec<&str>| names.into_iter().map(str::to_owned).collect();
         NetworkKeyProgress {
             rotations_left: keys.map_or(0, |keys| keys.rotations_left()),
-            waiting: owned(nodes_without_newest_keys(state)),
+            waiting: nodes_without_newest_keys(state),
             offline: owned(offline_nodes_with_old_keys(state)),
         }
     });

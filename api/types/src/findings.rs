@@ -69,16 +69,22 @@ impl Finding {
 )]
 #[serde(rename_all = "snake_case")]
 pub enum Severity {
-    /// Something is broken.
+    /// Something is broken now, and Waxseal won't repair it in time.
     Critical,
-    /// Something will break unless you act, or can't survive another failure.
+    /// You need to act before long.
     #[default]
     Warning,
-    /// Nothing is wrong, but you may want to know.
+    /// You don't need to act, such as when work is going as planned, or a retry has plenty of time.
     Notice,
 }
 
 impl Severity {
+    /// Returns the severity that has this name.
+    pub fn from_name(name: &str) -> Option<Severity> {
+        let all = [Severity::Critical, Severity::Warning, Severity::Notice];
+        all.into_iter().find(|severity| severity.name() == name)
+    }
+
     /// Returns the name that JSON and metrics use.
     pub fn name(self) -> &'static str {
         match self {

@@ -3,6 +3,8 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use crate::findings::Severity;
+
 /// A problem that an operator should look at.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
@@ -16,6 +18,9 @@ pub struct Warning {
     /// The node that has the problem, if the code can describe a node other than the reporter.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub node_id: String,
+    /// How serious the problem is, if that depends on more than the code.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub severity: Option<Severity>,
 }
 
 impl Warning {

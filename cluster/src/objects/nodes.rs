@@ -1,6 +1,11 @@
 //! The roles, states, and capabilities of nodes.
 
-use crate::objects::{Availability, Membership, Node, NodeRole, NodeState, Reachability, Takeover};
+use time::{Duration, OffsetDateTime};
+
+use crate::objects::{
+    Availability, Membership, Node, NodeRole, NodeState, Reachability, Takeover,
+    timestamps::date_time,
+};
 
 /// Type of the plugin entries that Waxseal nodes use to advertise their capabilities.
 pub const PLUGIN_TYPE: &str = "Waxseal";
@@ -30,6 +35,8 @@ pub const PLUGIN_ROOTLESS: &str = "rootless";
 pub const LABEL_NATIVE_TASKS: &str = "waxseal.native-tasks";
 /// Engine label that holds a node's Waxseal version.
 pub const LABEL_VERSION: &str = "waxseal.version";
+/// How long a new node's engine normally takes to connect, with a wide margin.
+const ENGINE_JOIN_TIME: Duration = Duration::seconds(30);
 /// The status message of a node whose engine is lost.
 const ENGINE_LOST: &str = "the node's Docker Engine is not responding";
 
@@ -119,6 +126,14 @@ pub(crate) fn is_member(node: &Node) -> bool {
 /// Returns true if a node is ready and not paused.
 pub(crate) fn takes_new_tasks(node: &Node) -> bool {
     has_availability(node, Availability::Active) && node_state(node) == NodeState::Ready
+}
+
+/// Returns true if a node has just joined, and its Docker Engine is still expected to follow.
+pub fn is_engine_joining(node: &Node, now: OffsetDateTime) -> bool {
+    let joined_at = node.meta().created_at.as_ref().and_then(date_time);
+    has_limitation(node, PLUGIN_ENGINE_OFFLINE)
+        && !has_limitation(node, PLUGIN_ENGINE_LOST)
+        && joined_at.is_some_and(|at| (now - at).abs() <= ENGINE_JOIN_TIME)
 }
 
 /// Returns true while the Docker Engine of a stock manager that was taken over is moving to the gate

@@ -5,7 +5,8 @@
 //! - [`orchestrate`] turns services into tasks (replicas, global services, rolling updates,
 //!   restarts, and history).
 //! - [`plan_versions`] delivers new versions of secrets and configs to running tasks.
-//! - [`schedule`] assigns tasks to nodes, and [`unplaceable`] explains why no node fits a task.
+//! - [`schedule`] assigns tasks to nodes, and an [`Obstacle`] is the reason why no node fits a task.
+//! - [`outcome`] classifies what has happened to a task.
 //! - [`check_nodes`] derives node states from heartbeats and handles nodes that stay offline.
 //! - [`Fence`] keeps a locked manager's tasks from running twice.
 //! - [`shortfall`] finds the tasks that a service is missing.
@@ -51,8 +52,8 @@ pub use nodes::{
     Heartbeat, MISSED_PERIODS, NodesPlan, PERIOD_SPREAD, check_nodes, heartbeat_period,
     is_rejected_join,
 };
-pub use orchestrator::{MAX_REPLICAS, Planned, orchestrate};
-pub use outcome::was_interrupted;
+pub use orchestrator::{MAX_REPLICAS, Planned, orchestrate, rollback_blocker};
+pub use outcome::{Outcome, outcome, task_error, was_interrupted};
 pub use outgoing::{OutgoingFault, check_outgoing_networks, check_outgoing_task};
 pub use roles::{
     MemberView, RoleStep, RolesPlan, is_being_demoted, joins, keeps_quorum, plan_roles,
@@ -62,13 +63,16 @@ pub use rotation::{rotation_view, unprepared_nodes};
 pub use scheduler::{
     constraint::{Constraint, ConstraintError, Operator, parse_constraints, satisfies_all},
     filter::breaks_native_policy,
+    obstacle::{Obstacle, service_obstacle},
     schedule, unplaceable,
 };
-pub use shortfall::{Shortfall, ShortfallCause, has_only_finished, shortfall, stalled_update};
+pub use shortfall::{
+    Shortfall, ShortfallCause, has_only_finished, shortfall, stalled_update, update_failure,
+};
 pub use task::{Place, attachments, build_task, is_current};
 pub use versions::{
     Contact, Contacts, DeliveryState, Exclusion, RolloutStatus, VersionPlan, check_version_labels,
-    delivery_state, exclusion, image_check_problem, is_replaced, monitoring_left,
+    delivery_state, exclusion, has_health_check, image_check_problem, is_replaced, monitoring_left,
     pending_rejection, plan_versions, reported_update_status, rollout_status, unverified_tasks,
 };
 
@@ -78,7 +82,7 @@ pub use crate::{
             LABEL_NATIVE_TASKS, LABEL_VERSION, PLUGIN_ENGINE, PLUGIN_ENGINE_LOST,
             PLUGIN_ENGINE_OFFLINE, PLUGIN_HOST, PLUGIN_IDENTITY, PLUGIN_ISOLATED, PLUGIN_LIMITS,
             PLUGIN_NO_OVERLAY, PLUGIN_ROOTLESS, PLUGIN_TYPE, PLUGIN_VARIABLES, PLUGIN_VERSIONS,
-            has_limitation, is_uncertified, shown_state,
+            has_limitation, is_engine_joining, is_uncertified, shown_state,
         },
         tasks::{is_attachment, is_host_image, is_job, is_wanted},
     },

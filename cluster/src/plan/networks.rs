@@ -38,9 +38,9 @@ pub fn new_ingress(id: String) -> Network {
 /// Returns the names of the nodes that must confirm the newest keys before the next rotation. This
 /// includes nodes still looking for a new leader, because up-to-date engines can't decrypt traffic
 /// from a node that has missed two rotations.
-pub fn nodes_without_newest_keys(state: &State) -> Vec<&str> {
+pub fn nodes_without_newest_keys(state: &State) -> Vec<String> {
     let nodes = nodes_behind(state).filter(|node| is_awaited(node));
-    nodes.map(node_name).collect()
+    nodes.map(|node| state.node_label(node)).collect()
 }
 
 /// Returns the names of offline nodes that may still use old keys. Rotations don't wait for them.
@@ -76,7 +76,7 @@ pub fn is_key_rotation_due(state: &State, now: OffsetDateTime) -> bool {
 }
 
 /// Returns the names of connected engines that have no ingress address because the network is full.
-pub fn nodes_without_ingress(state: &State) -> Vec<&str> {
+pub fn nodes_without_ingress(state: &State) -> Vec<String> {
     let Some(ingress) = state.ingress_network() else {
         return Vec::new();
     };
@@ -85,7 +85,7 @@ pub fn nodes_without_ingress(state: &State) -> Vec<&str> {
             && !has_address(node, &ingress.id)
             && runs_containers(node)
     });
-    nodes.map(|node| node_name(node)).collect()
+    nodes.map(|node| state.node_label(node)).collect()
 }
 
 /// Returns the command that rotates to new gossip and IPsec keys, or `None` if the cluster has no

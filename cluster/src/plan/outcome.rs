@@ -3,7 +3,7 @@
 use time::Duration;
 
 use super::{
-    task::status_time,
+    task::{exited_on_its_own, status_time},
     times::{clamped_duration, opt_date_time},
 };
 use crate::{
@@ -15,33 +15,45 @@ use crate::{
 pub(super) const SERVER_RUN_TIME: Duration = Duration::HOUR;
 /// With a longer restart delay than the default, a program that exits with 0 runs periodically.
 const DEFAULT_DELAY: Duration = Duration::seconds(5);
+/// Added to twice the longest failed run, because even very short runs vary in length.
+const RECOVERY_MARGIN: Duration = Duration::seconds(5);
 /// The exit codes that Docker Engine records for a container that it couldn't start. A stock
 /// engine reports nothing else that distinguishes this from a crash.
 const START_FAILURES: [i32; 3] = [126, 127, 128];
 
 /// What has happened to a task, according to its status alone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Outcome {
+pub enum Outcome {
     /// The task is starting or running.
     Live,
     /// The managers stopped the task, or gave up on its node.
     Stopped,
     /// The engine, the node, or the image failed, or someone stopped the container.
     Lost,
-    /// The program exited with an error, was killed because it was unhealthy, or couldn't start
-    /// because of its data.
+    /// The program exited with an error, or couldn't start because of its data.
     Crashed,
-    /// The engine stopped an unhealthy container, whose program then exited with 0.
-    Unhealthy,
+    /// The engine stopped the container because its health check failed.
+    Unhealthy {
+        /// True if the program then exited with 0.
+        is_clean_exit: bool,
+    },
+    /// The program exited with 0.
     Completed,
 }
 
-pub(super) fn outcome(task: &Task) -> Outcome {
+/// Classifies a task.
+pub fn outcome(task: &Task) -> Outcome {
     let code = task.status().container().exit_code;
     let is_known = task.running_since.is_some() || exit_health(task) != ExitHealth::Unknown;
     let has_started = is_known || !START_FAILURES.contains(&code);
+    let is_unhealthy = exit_health(task) == ExitHealth::Unhealthy;
     match observed_state(task) {
-        TaskState::Complete if exit_health(task) == ExitHealth::Unhealthy => Outcome::Unhealthy,
+        TaskState::Complete if is_unhealthy => Outcome::Unhealthy {
+            is_clean_exit: true,
+        },
+        TaskState::Failed if is_unhealthy && code > 0 => Outcome::Unhealthy {
+            is_clean_exit: false,
+        },
         _ if exit_health(task) == ExitHealth::Stopped => Outcome::Lost,
         TaskState::Complete => Outcome::Completed,
         _ if exit_health(task) == ExitHealth::BadData => Outcome::Crashed,
@@ -49,6 +61,16 @@ pub(super) fn outcome(task: &Task) -> Outcome {
         TaskState::Failed | TaskState::Rejected => Outcome::Lost,
         state if state <= TaskState::Running => Outcome::Live,
         _ => Outcome::Stopped,
+    }
+}
+
+/// Returns the error that ended a task, or that keeps it from starting.
+pub fn task_error(task: &Task) -> &str {
+    match (outcome(task), task.status().err.as_str()) {
+        (Outcome::Unhealthy { .. }, _) => "its container became unhealthy",
+        (_, "") if observed_state(task) == TaskState::Complete => "its program exited with 0",
+        (_, "") => "the node gave no reason",
+        (_, error) => error.trim_start_matches("task: "),
     }
 }
 
@@ -82,16 +104,20 @@ pub(super) fn restart_delay(task: &Task) -> Option<Duration> {
 /// An exit with 0 is a failure too if the program was meant to keep running. Many servers exit with
 /// 0 when their engine stops them.
 pub(super) fn has_failed(task: &Task) -> bool {
-    let health = task.status().exit_health();
-    match (observed_state(task), restart_delay(task)) {
-        (TaskState::Failed | TaskState::Rejected, _) => true,
-        (TaskState::Complete, delay) => {
-            matches!(health, ExitHealth::Unhealthy | ExitHealth::Stopped)
-                || delay.map_or(run_time(task) >= SERVER_RUN_TIME, |duration| {
-                    duration <= DEFAULT_DELAY
-                })
-                || !task.endpoint().ports.is_empty()
-        }
-        _ => false,
+    let is_server = || {
+        let is_long = run_time(task) >= SERVER_RUN_TIME;
+        restart_delay(task).map_or(is_long, |delay| delay <= DEFAULT_DELAY)
+            || !task.endpoint().ports.is_empty()
+    };
+    exited_on_its_own(task) && (outcome(task) != Outcome::Completed || is_server())
+}
+
+/// Returns how long a task must run to show that its replica has recovered from failures, given the
+/// longest time that a failed task ran. Being the first to pass a health check is proof enough.
+pub(super) fn recovery_time(longest_run: Duration, has_health_check: bool) -> Duration {
+    if longest_run.is_zero() && has_health_check {
+        Duration::NANOSECOND
+    } else {
+        longest_run.saturating_mul(2) + RECOVERY_MARGIN
     }
 }

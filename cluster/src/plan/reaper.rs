@@ -116,7 +116,7 @@ pub(super) fn trim_history<'a>(
         needed.extend(tasks.iter().max_by_key(|task| status_time(task)));
     }
     let oldest_first: Vec<_> = newest_first.iter().rev().copied().collect();
-    let (failures, needed_until) = crash_evidence(&oldest_first, now);
+    let (failures, needed_until) = crash_evidence(state, &oldest_first, now);
     needed.extend(failures);
     let attempts = tasks.iter().map(|task| attempts_kept(task)).max();
     let surplus = (newest_first.iter().skip(attempts.unwrap_or(1)).rev())

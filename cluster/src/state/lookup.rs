@@ -36,6 +36,19 @@ impl State {
         found.unwrap_or(Lookup::NotFound)
     }
 
+    /// Returns the name to use for a node in messages. If another node has the same hostname, the
+    /// name includes the node's ID and address.
+    pub fn node_label(&self, node: &Node) -> String {
+        let mut namesakes = self.hostnames.get(names::hostname(node));
+        let (name, id) = (names::node_name(node), &node.id);
+        match node.status().addr.as_str() {
+            _ if name.is_empty() => id.clone(),
+            _ if namesakes.all(|other| other == id) => name.to_owned(),
+            "" => format!("{name} ({id})"),
+            address => format!("{name} ({id} at {address})"),
+        }
+    }
+
     /// Finds a user by ID, case-insensitive name, or ID prefix.
     pub fn find_user(&self, input: &str) -> Lookup<User> {
         let prefixed = with_prefix(&self.access.users, input);

@@ -162,7 +162,7 @@ pub fn warnings_with_kinds(state: &State) -> Vec<(WarningKind, String, Option<&N
         warnings.push((WarningKind::InvalidShares, message, None));
     }
     for node in managers(state) {
-        let found = [manager_warning(state, node), unsaved_warning(cluster, node)];
+        let found = [manager_warning(state, node), unsaved_warning(state, node)];
         let found = found.into_iter().flatten();
         warnings.extend(found.map(|(kind, message)| (kind, message, Some(&**node))));
     }
@@ -189,19 +189,19 @@ pub fn name_or_id(node: &Node) -> &str {
     }
 }
 
-fn unsaved_warning(cluster: &Cluster, node: &Node) -> Option<(WarningKind, String)> {
-    (node.unlock_key_unsaved && node.unlock_key_epoch == epoch(cluster)).then(|| {
+fn unsaved_warning(state: &State, node: &Node) -> Option<(WarningKind, String)> {
+    (node.unlock_key_unsaved && node.unlock_key_epoch == epoch(state.cluster()?)).then(|| {
         let message = format!(
             "manager {} could not save the unlock key, so it may stay locked after a restart; run \
              `waxseal status` on that manager to see the cause",
-            name_or_id(node)
+            state.node_label(node)
         );
         (WarningKind::NotSaved, message)
     })
 }
 
 fn manager_warning(state: &State, node: &Node) -> Option<(WarningKind, String)> {
-    let name = name_or_id(node);
+    let name = state.node_label(node);
     let policy = peer_unlock::policy(state);
     let pending = pending(state, node);
     let kind = match pending {

@@ -3,5 +3,6 @@
 mod findings;
 pub(crate) mod golden;
 pub mod history;
+pub(crate) mod quiet;
 pub(crate) mod search;
 pub(crate) mod wait;

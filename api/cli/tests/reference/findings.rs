@@ -13,8 +13,8 @@ const INTRODUCTION: &str = "\
 see which objects are affected, and to get a fix with the exact commands for your cluster. To get
 alerts, see [Monitor a cluster](../how-to/monitoring.md).
 
-Each entry gives the usual severity. A finding can be more or less severe, such as when a
-certificate has already expired, or when you use `--production`.
+Each entry gives the usual severity. A finding can be more or less severe, such as when a retry has
+[plenty of time left](health-checks.md#severity-over-time), or when you use `--production`.
 ";
 
 /// Pairs of words in which the second looks like prose, but continues a command.

@@ -84,5 +84,6 @@ pub fn manager_warning(problem: &Problem) -> Warning {
         message: problem.to_string(),
         fix,
         node_id,
+        severity: None,
     }
 }

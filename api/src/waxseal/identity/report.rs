@@ -21,7 +21,7 @@ use waxseal_cluster::{
 };
 
 use crate::{
-    health::{Refine, finding},
+    health::{Refine, finding, retry_severity},
     json::{common::time_text, enums::SharedEnum},
 };
 
@@ -179,20 +179,31 @@ impl<'a> Report<'a> {
         // A certificate that ends with its root is shorter than its lifetime suggests.
         let root = CertificateInfo::from_pem(&self.authority.root.as_ref()?.cert)?;
         let overdue = tasks.iter().filter_map(|task| {
-            let half = std::time::Duration::from_secs(self.authority.lifetime_secs_of(task) / 2);
+            let lifetime =
+                time::Duration::seconds(self.authority.lifetime_secs_of(task).try_into().ok()?);
             let not_after = self
                 .not_after(task)
-                .filter(|end| *end < self.now + half && *end != root.not_after)?;
-            Some((not_after, task.service_annotations.as_ref()?.name.as_str()))
+                .filter(|end| *end < self.now + lifetime / 2 && *end != root.not_after)?;
+            let severity = retry_severity(not_after - self.now, lifetime);
+            Some((
+                not_after,
+                task.service_annotations.as_ref()?.name.as_str(),
+                severity,
+            ))
         });
         let overdue: Vec<_> = overdue.collect();
-        let (not_after, service) = overdue.iter().min()?;
+        let (not_after, service, _) = overdue.iter().min()?;
+        let severity = overdue.iter().map(|(.., severity)| *severity).min()?;
         let text = format!(
-            "the renewal of {} is overdue; the earliest expiration is {}",
+            "the renewal of {} is overdue; the earliest, for service {service}, expires at {}",
             counted(overdue.len(), "service certificate"),
             time_text(*not_after).0
         );
-        Some(finding(WarningCode::IdentitiesExpiring, text).inspect(&["identity", "ps", service]))
+        Some(
+            finding(WarningCode::IdentitiesExpiring, text)
+                .severity(severity)
+                .inspect(&["identity", "ps", service]),
+        )
     }
 
     fn root_finding(&self) -> Option<Finding> {
@@ -238,7 +249,7 @@ impl<'a> Report<'a> {
     fn clock_finding(&self, tasks: &[&Task]) -> Option<Finding> {
         let task = tasks.iter().find(|task| self.is_from_the_future(task))?;
         let service = &task.service_annotations.as_ref()?.name;
-        let text = "that service has a certificate that isn't valid yet";
+        let text = format!("service {service} has a certificate that isn't valid yet");
         let found = finding(WarningCode::IdentitiesNotYetValid, text);
         let found = found.run(&["identity", "renew", service]);
         let fix = format!("check the managers' clocks, and then {}", found.fix);

@@ -139,6 +139,10 @@ impl Lease {
         self.age(now) > Duration::from_millis(self.lifetime_ms / 2)
     }
 
+    pub(super) fn lifetime(self) -> time::Duration {
+        time::Duration::milliseconds(self.lifetime_ms.try_into().unwrap_or(i64::MAX))
+    }
+
     pub(super) fn expiration(self) -> Option<OffsetDateTime> {
         OffsetDateTime::from_unix_timestamp(self.expires_unix_secs).ok()
     }

@@ -1,6 +1,6 @@
 //! The state of this node's identities, for metrics and warnings.
 
-use time::{OffsetDateTime, format_description::well_known::Rfc3339};
+use time::{Duration, OffsetDateTime, format_description::well_known::Rfc3339};
 
 use super::record::{Lease, Moment, Record};
 
@@ -17,6 +17,8 @@ pub struct IdentitySummary {
     pub failures: u64,
     /// Set if a certificate or token file is past half of its lifetime.
     pub warning: Option<String>,
+    /// The expiration and lifetime of each certificate and token file that the warning is about.
+    pub overdue: Vec<(OffsetDateTime, Duration)>,
 }
 
 /// Summarizes each task's record and its last error.
@@ -64,6 +66,10 @@ pub(super) fn summarize(tasks: &[(&Record, Option<&str>)], now: Moment) -> Ident
         certificate_expiration: first(&certificates),
         token_expiration: first(&tokens),
         failures: 0,
+        overdue: (certificates.iter().chain(&tokens))
+            .filter(|lease| lease.is_overdue(now))
+            .filter_map(|lease| Some((lease.expiration()?, lease.lifetime())))
+            .collect(),
         warning: (!parts.is_empty())
             .then(|| format!("service identities: {}; {advice}", parts.join("; "))),
     }

@@ -49,7 +49,11 @@ pub(crate) fn sanitize_report(report: &mut NodeReport) {
     report.problems.truncate(MAX_PROBLEMS);
     report.problems.shrink_to_fit();
     for problem in &mut report.problems {
-        for text in [&mut problem.code, &mut problem.message] {
+        for text in [
+            &mut problem.code,
+            &mut problem.message,
+            &mut problem.severity,
+        ] {
             let escaped = escape_for_display(text, &[]);
             *text = escaped.chars().take(MAX_TEXT_CHARS).collect();
         }
@@ -86,6 +90,7 @@ mod tests {
         let problem = NodeProblem {
             code: "low_disk_space".to_owned(),
             message: "\x1b[2J".repeat(1000),
+            ..NodeProblem::default()
         };
         let container = ContainerProblem {
             container_id: " --x; $(y)".to_owned(),

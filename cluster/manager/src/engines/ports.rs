@@ -26,16 +26,29 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 const RECHECK_INTERVAL: Duration = Duration::from_secs(10);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Names and addresses of the Docker Engines whose gossip port is unreachable.
-pub(crate) type ClosedPorts = Arc<Mutex<BTreeSet<String>>>;
+/// The Docker Engines whose gossip port is unreachable.
+pub(crate) type ClosedPorts = Arc<Mutex<BTreeSet<Engine>>>;
+
+/// A connected engine. A failed check doesn't apply to a node that has since left, moved, or joined
+/// again.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Engine {
+    node_id: String,
+    name: String,
+    address: IpAddr,
+}
 
 /// Reports the nodes that overlay networks can't reach.
 pub(crate) fn problems(core: &Core, closed: &ClosedPorts) -> Vec<ManagerProblem> {
-    let closed: Vec<String> = closed.lock().iter().cloned().collect();
-    let without_mesh = core.read(|state| {
-        let nodes = nodes_without_ingress(state).into_iter();
-        nodes.map(str::to_owned).collect::<Vec<_>>()
-    });
+    let mut closed = closed.lock().clone();
+    if !closed.is_empty() {
+        closed = &closed & &core.read(|state| engines(core, state));
+    }
+    let closed = closed
+        .iter()
+        .map(|it| format!("{} ({})", it.name, it.address));
+    let closed: Vec<String> = closed.collect();
+    let without_mesh = core.read(nodes_without_ingress);
     let closed = (!closed.is_empty()).then_some(ManagerProblem::PortsClosed(closed));
     let without_mesh =
         (!without_mesh.is_empty()).then_some(ManagerProblem::IngressFull(without_mesh));
@@ -59,10 +72,10 @@ pub(crate) async fn check_engine_ports(
             })
             .await;
             let mut failed = BTreeSet::new();
-            for (name, address) in core.read(|state| engines(&core, state)) {
-                let connecting = TcpStream::connect((address, GOSSIP_PORT));
+            for engine in core.read(|state| engines(&core, state)) {
+                let connecting = TcpStream::connect((engine.address, GOSSIP_PORT));
                 if !matches!(timeout(CONNECT_TIMEOUT, connecting).await, Ok(Ok(_))) {
-                    failed.insert(format!("{name} ({address})"));
+                    failed.insert(engine);
                 }
             }
             *closed.lock() = failed.intersection(&suspects).cloned().collect();
@@ -72,8 +85,8 @@ pub(crate) async fn check_engine_ports(
     stopped.run_until_cancelled(checking).await;
 }
 
-/// Returns the names and addresses of connected engines that have received gossip keys.
-fn engines(core: &Core, state: &State) -> Vec<(String, IpAddr)> {
+/// Returns the connected engines that have received gossip keys.
+fn engines(core: &Core, state: &State) -> BTreeSet<Engine> {
     let is_connected = |node: &Node| {
         node.status().state() == NodeState::Ready
             && node.network_keys_seen != 0
@@ -84,6 +97,12 @@ fn engines(core: &Core, state: &State) -> Vec<(String, IpAddr)> {
     let own = |node: &Node| core.private_addr.filter(|_| node.id == core.node_id);
     let address = |node: &Node| own(node).or_else(|| gossip::engine_address(node));
     nodes
-        .filter_map(|node| Some((node_name(node).to_owned(), address(node)?)))
+        .filter_map(|node| {
+            Some(Engine {
+                node_id: node.id.clone(),
+                name: node_name(node).to_owned(),
+                address: address(node)?,
+            })
+        })
         .collect()
 }

@@ -10,10 +10,7 @@ use std::{
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
-use waxseal_cluster::{
-    ManagerProblem,
-    trust::unlock_key::{is_reachable, name_or_id},
-};
+use waxseal_cluster::{ManagerProblem, trust::unlock_key::is_reachable};
 use waxseal_raft::Leader;
 
 use crate::{context::Core, replica::Replica};
@@ -104,7 +101,7 @@ async fn watch_links(core: &Core, raft: &Replica, faults: &LatentFaults) {
 /// Returns a manager's name if the leader can reach that manager.
 fn reachable_name(core: &Core, node_id: &str) -> Option<String> {
     core.read(|state| {
-        Some(name_or_id(state.node(node_id).filter(|node| is_reachable(node))?).to_owned())
+        Some(state.node_label(state.node(node_id).filter(|node| is_reachable(node))?))
     })
 }
 

@@ -8,7 +8,7 @@ use waxseal_cluster::{
     ManagerProblem, State,
     objects::NodeRole,
     plan::{MemberView, is_being_demoted, request_role},
-    trust::unlock_key::{is_reachable, name_or_id},
+    trust::unlock_key::is_reachable,
 };
 use waxseal_raft::{Condition, Lane, Leader, RaftId};
 use waxseal_wire::{Reason, waxseal::ProbeRequest};
@@ -118,10 +118,8 @@ impl Replica {
     /// Explains what a node's demotion is waiting for, and what the operator can do.
     pub(crate) fn describe_demotion(&self, core: &Core, node_id: &str) -> String {
         let name = core.read(|state| {
-            state
-                .node(node_id)
-                .map_or(node_id, |node| name_or_id(node))
-                .to_owned()
+            let node = state.node(node_id);
+            node.map_or_else(|| node_id.to_owned(), |node| state.node_label(node))
         });
         if *self.leader.borrow() == Leader::None {
             return format!(
@@ -162,7 +160,7 @@ fn problem(
     conditions: &[(RaftId, Condition)],
 ) -> Option<String> {
     let node = state.node(&member.node_id)?;
-    let name = name_or_id(node);
+    let name = state.node_label(node);
     if !is_reachable(node) {
         return Some(format!("{name} is not responding"));
     }

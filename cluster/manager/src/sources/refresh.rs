@@ -367,10 +367,18 @@ impl Refresher {
                 report.set_outcome(outcome);
                 report.may_be_mismatched = ending.may_be_mismatched;
                 (report.succeeded_at, report.version) = (now, version);
+                report.changes_at = (ending.changes_in)
+                    .and_then(|wait| self.core.clock.now().checked_add(wait.try_into().ok()?))
+                    .map(timestamp);
+                report.unavailable_since = None;
             }
             Err(FetchError {
-                message, detail, ..
+                message,
+                detail,
+                is_unavailable,
             }) => {
+                report.unavailable_since =
+                    report.unavailable_since.or(now).filter(|_| is_unavailable);
                 if !report.is_failing() {
                     tracing::warn!(%secret, %driver, error = %message, "failed to refresh a secret; it keeps its value");
                 }

@@ -20,6 +20,7 @@ mod tests;
 
 use time::OffsetDateTime;
 
+pub use self::update::rollback_blocker;
 use self::{
     rollout::Rollout,
     slot::{Blocked, Slot, SlotState},

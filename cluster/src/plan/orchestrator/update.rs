@@ -301,12 +301,12 @@ fn decisive_failure<'a>(rollout: &Rollout<'_>, settled: &[Settled<'a>]) -> Optio
 /// Returns the reason if the service can't roll back to its previous spec, because its stack's
 /// confinement forbids it, another service has taken its port, or something that it uses was
 /// removed.
-fn rollback_blocker(view: &View<'_>, service: &Service) -> Option<Refusal> {
+pub fn rollback_blocker(state: &crate::State, service: &Service) -> Option<Refusal> {
     let spec = service.previous_spec.as_ref()?;
     let endpoint = service.endpoint.as_ref();
-    let missing = view.state.check_references(spec).err();
-    let denial = missing.or_else(|| view.state.check_service_rules(spec).err());
-    denial.or_else(|| view.state.endpoint_for(&service.id, spec, endpoint).err())
+    let missing = state.check_references(spec).err();
+    let denial = missing.or_else(|| state.check_service_rules(spec).err());
+    denial.or_else(|| state.endpoint_for(&service.id, spec, endpoint).err())
 }
 
 /// Pauses or rolls back the update.
@@ -341,7 +341,7 @@ fn act_on_failure(
         {
             (paused, what("update paused"))
         }
-        FailureAction::Rollback => match rollback_blocker(view, service) {
+        FailureAction::Rollback => match rollback_blocker(view.state, service) {
             None => (State::RollbackStarted, what("update rolled back")),
             Some(refusal) => {
                 let paused_text = what("update paused");

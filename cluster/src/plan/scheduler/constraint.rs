@@ -93,24 +93,34 @@ impl Constraint {
 
     /// Returns true if the node satisfies the constraint. A missing label is treated as empty.
     pub fn matches(&self, node: &Node) -> bool {
+        if self.key.eq_ignore_ascii_case("node.ip") {
+            return self.matches_address(node);
+        }
+        let actual = self.value_on(node);
+        actual.is_some_and(|actual| self.compare(actual.eq_ignore_ascii_case(&self.value)))
+    }
+
+    /// Returns the part before the operator, such as `node.hostname`.
+    pub fn key(&self) -> &str {
+        &self.key
+    }
+
+    /// Returns a node's value for the key, or `None` if the key isn't one that nodes have.
+    pub fn value_on<'n>(&self, node: &'n Node) -> Option<&'n str> {
         let description = node.description();
         let lower = self.key.to_ascii_lowercase();
-        let actual = match lower.as_str() {
-            "node.id" => node.id.as_str(),
-            "node.hostname" => description.hostname.as_str(),
-            "node.ip" => return self.matches_address(node),
+        Some(match lower.as_str() {
+            "node.id" => &node.id,
+            "node.hostname" => &description.hostname,
+            "node.ip" => &node.status().addr,
             "node.role" => match node.role() {
                 NodeRole::Worker => "worker",
                 NodeRole::Manager => "manager",
             },
-            "node.platform.os" => description.platform().os.as_str(),
-            "node.platform.arch" => description.platform().architecture.as_str(),
-            _ => match label_value(node, &self.key, &lower) {
-                Some(value) => value,
-                None => return false,
-            },
-        };
-        self.compare(actual.eq_ignore_ascii_case(&self.value))
+            "node.platform.os" => &description.platform().os,
+            "node.platform.arch" => &description.platform().architecture,
+            _ => label_value(node, &self.key, &lower)?,
+        })
     }
 
     fn compare(&self, equal: bool) -> bool {

@@ -149,10 +149,15 @@ impl<'a> TaskRequirements<'a> {
 
     /// Returns the reason why the node can't run the task, or `None` if it can.
     pub(super) fn unfit(&self, load: &Load<'_>) -> Option<Unfit> {
-        let node = load.node;
-        if !takes_new_tasks(node) || !is_member(node) {
+        if !takes_new_tasks(load.node) || !is_member(load.node) {
             return Some(Unfit::NotAvailable);
         }
+        self.unfit_if_available(load)
+    }
+
+    /// Like [`TaskRequirements::unfit`], but assumes that the node is ready and active.
+    pub(super) fn unfit_if_available(&self, load: &Load<'_>) -> Option<Unfit> {
+        let node = load.node;
         if let Some(unfit) = self
             .engine
             .unfit(node)
@@ -176,18 +181,18 @@ impl<'a> TaskRequirements<'a> {
         if self.nodes_in_former_networks.contains(node.id.as_str()) {
             return Some(Unfit::FormerNetwork);
         }
-        let satisfied = self.constraints.as_ref().is_some_and(|constraints| {
-            constraints
-                .iter()
-                .all(|constraint| constraint.matches(node))
-        });
-        if !satisfied {
+        if !self.allows(node) {
             return Some(Unfit::Constraint);
         }
         if !is_on_platform(self.spec, node) {
             return Some(Unfit::Platform);
         }
         self.unfit_now(load)
+    }
+
+    /// Returns true if a node satisfies the task's constraints.
+    pub(super) fn allows(&self, node: &Node) -> bool {
+        (self.constraints.as_ref()).is_some_and(|all| all.iter().all(|it| it.matches(node)))
     }
 
     /// Like [`TaskRequirements::unfit`], but checks only what can change as other tasks are placed.

@@ -33,7 +33,7 @@ pub(super) struct Load<'a> {
 }
 
 impl<'a> Load<'a> {
-    fn new(node: &'a Node) -> Load<'a> {
+    pub(super) fn new(node: &'a Node) -> Load<'a> {
         Load {
             node,
             tasks: 0,

@@ -8,6 +8,7 @@ mod addresses;
 pub(super) mod constraint;
 pub(super) mod filter;
 mod load;
+pub(super) mod obstacle;
 mod spread;
 
 #[cfg(test)]

@@ -1,22 +1,25 @@
 //! Compares the tasks that a service should be running with the tasks that it is running.
 
-use std::collections::BTreeMap;
+use std::{cell::Cell, collections::BTreeMap};
 
 use time::{Duration, OffsetDateTime};
 
 use super::{
     is_current,
     orchestrator::{has_ended, is_eligible},
-    outcome::{has_failed, restart_delay, run_time, was_interrupted},
+    outcome::{
+        Outcome, has_failed, outcome, recovery_time, restart_delay, run_time, was_interrupted,
+    },
+    scheduler::obstacle::{Obstacle, lacks_node, obstacle},
     task::{created_at, exited_on_its_own, status_time, stop_grace_period},
     times::{clamped_duration, opt_date_time},
-    versions::{held_withdrawn_version, is_replaced},
+    versions::{has_health_check, held_withdrawn_version, is_replaced},
 };
 use crate::{
     State, is_final,
     objects::{
         NodeState, Service, Task, TaskState,
-        nodes::{node_state, takes_new_tasks},
+        nodes::{is_engine_joining, node_state, takes_new_tasks},
         service_spec::Mode,
         tasks::{is_job, is_wanted},
         update_status,
@@ -26,9 +29,6 @@ use crate::{
 
 /// Time for a task to pull its image and start, in addition to the waits that its spec sets.
 const START_TIMEOUT: Duration = Duration::minutes(5);
-/// After repeated failures, a task counts as failing until it has run twice as long as its
-/// predecessor, and at least this long.
-const STABLE_AFTER: Duration = Duration::seconds(30);
 /// A task that ran for this long wasn't part of a crash loop.
 const MAX_LOOP_PERIOD: Duration = Duration::HOUR;
 /// If its tasks run for this long between crashes, a service is unstable instead of broken.
@@ -59,7 +59,7 @@ pub enum ShortfallCause<'a> {
     /// The task has stopped, and the restart policy doesn't allow another.
     Ended,
     /// No node can run this task.
-    Unscheduled(&'a Task),
+    Unscheduled(&'a Task, Obstacle<'a>),
     /// This task is the latest of several that failed, and its replacement has only just started.
     Restarting(&'a Task),
     /// This task failed, and no replacement is running.
@@ -74,7 +74,7 @@ impl ShortfallCause<'_> {
             ShortfallCause::Unstable(_) => 2,
             ShortfallCause::Stalled => 3,
             ShortfallCause::Ended => 4,
-            ShortfallCause::Unscheduled(_) => 5,
+            ShortfallCause::Unscheduled(..) => 5,
             ShortfallCause::Restarting(_) | ShortfallCause::Failing(_) => 6,
         }
     }
@@ -88,9 +88,10 @@ pub fn shortfall<'a>(
 ) -> Option<Shortfall<'a>> {
     let mode = service.spec().mode.as_ref()?;
     let slots = slots(state, service);
+    let obstacles = Obstacles::default();
     let causes = slots
         .values()
-        .filter_map(|tasks| slot_cause(state, service, tasks, now));
+        .filter_map(|tasks| slot_cause(state, service, tasks, &obstacles, now));
     let causes: Vec<_> = causes.collect();
     let desired = match mode {
         Mode::Replicated(it) => usize::try_from(it.replicas).unwrap_or(usize::MAX),
@@ -147,6 +148,7 @@ pub fn stalled_update<'a>(
     let status = service.update_status.as_ref();
     let status = status.filter(|status| matches!(status.state(), Updating | RollbackStarted))?;
     let started_at = opt_date_time(status.started_at.as_ref())?;
+    let obstacles = Obstacles::default();
     slots(state, service).into_values().find_map(|mut tasks| {
         tasks.retain(|task| {
             created_at(task) >= started_at
@@ -154,8 +156,22 @@ pub fn stalled_update<'a>(
         });
         // A task that failed with a secret's withdrawn version isn't attempted again.
         tasks.retain(|task| !held_withdrawn_version(state, task) || is_wanted(task));
-        slot_cause(state, service, &tasks, now)
-            .filter(|cause| matches!(cause, Stalled | Unscheduled(_) | Failing(_)))
+        slot_cause(state, service, &tasks, &obstacles, now)
+            .filter(|cause| matches!(cause, Stalled | Unscheduled(..) | Failing(_)))
+    })
+}
+
+/// Returns the latest task that failed in a service's current update, if it is still in the history.
+pub fn update_failure<'a>(state: &'a State, service: &Service) -> Option<&'a Task> {
+    let started_at = opt_date_time(service.update_status.as_ref()?.started_at.as_ref())?;
+    let tasks = state.tasks_of_service(&service.id).map(|task| &**task);
+    let exited = tasks.filter(|task| created_at(task) >= started_at && exited_on_its_own(task));
+    exited.max_by_key(|task| {
+        (
+            is_current(service, task, None),
+            has_failed(task),
+            status_time(task),
+        )
     })
 }
 
@@ -175,11 +191,27 @@ pub fn has_only_finished(state: &State, service: &Service) -> bool {
         })
 }
 
+/// Remembers the last obstacle. Finding one means looking at every task in the cluster, and a
+/// service can have thousands of tasks that wait for the same reason.
+#[derive(Default)]
+struct Obstacles<'a>(Cell<Option<(&'a Task, Obstacle<'a>)>>);
+
+impl<'a> Obstacles<'a> {
+    fn find(&self, state: &'a State, task: &'a Task) -> Obstacle<'a> {
+        let kind = |it: &'a Task| (&it.node_id, it.spec_version, it.origin());
+        let known = self.0.get().filter(|(other, _)| kind(other) == kind(task));
+        let found = known.unwrap_or_else(|| (task, obstacle(state, task)));
+        self.0.set(Some(found));
+        found.1
+    }
+}
+
 /// Returns why a slot has no task that is running steadily. `tasks` are ordered by age.
 fn slot_cause<'a>(
-    state: &State,
+    state: &'a State,
     service: &Service,
     tasks: &[&'a Task],
+    obstacles: &Obstacles<'a>,
     now: OffsetDateTime,
 ) -> Option<ShortfallCause<'a>> {
     let newest = *tasks.last()?;
@@ -197,28 +229,28 @@ fn slot_cause<'a>(
             && node.is_some_and(|node| node_state(node) != NodeState::Down)
     };
     if let Some(running) = tasks.iter().find(|task| is_running(task)) {
-        let mut crashes = latest_failures(tasks).take_while(|task| !was_interrupted(task));
-        let (failure, earlier) = (crashes.next()?, crashes.next()?);
-        // With `start-first`, a task isn't to blame for the failures of its replacements.
-        if created_at(failure) > created_at(running) {
+        let crashes = latest_crashes(state, tasks);
+        let [failure, earlier, ..] = crashes[..] else {
             return None;
-        }
-        stable_at(running, failure).filter(|at| now < *at)?;
+        };
+        stable_at(state, running, &crashes).filter(|at| now < *at)?;
         if run_time(failure) < SLOW_LOOP_PERIOD {
             return Some(ShortfallCause::Restarting(failure));
         }
         return (run_time(earlier) < MAX_LOOP_PERIOD).then_some(ShortfallCause::Unstable(failure));
     }
-    let has_error = !newest.status().err.is_empty();
     let check = newest.spec().container().healthcheck.as_ref();
     let start_period = check.and_then(|check| check.start_period.as_ref());
     let start_period = start_period.map_or(Duration::ZERO, clamped_duration);
     let waits = start_period.saturating_add(stop_grace_period(newest));
-    let last_failure = latest_failures(tasks).next();
+    match lacks_node(newest).then(|| obstacles.find(state, newest)) {
+        Some(Obstacle::Queued) => return Some(ShortfallCause::Starting),
+        Some(Obstacle::Transition) | None => {}
+        Some(Obstacle::EngineOffline(node)) if is_engine_joining(node, now) => {}
+        Some(obstacle) => return Some(ShortfallCause::Unscheduled(newest, obstacle)),
+    }
+    let last_failure = latest_failures(state, tasks).next();
     Some(match (observed_state(newest), last_failure) {
-        (TaskState::Pending, _) if has_error && is_wanted(newest) => {
-            ShortfallCause::Unscheduled(newest)
-        }
         (_, Some(it)) if was_interrupted(it) && has_ended(state, service, tasks, now) => {
             ShortfallCause::Ended
         }
@@ -226,46 +258,69 @@ fn slot_cause<'a>(
         (TaskState::Complete, None) if restart_delay(newest).is_none() => ShortfallCause::Finished,
         _ if has_ended(state, service, tasks, now) => ShortfallCause::Ended,
         (TaskState::Complete, None) => ShortfallCause::Finished,
-        _ if is_wanted(newest) => waiting_since(Some(created_at(newest)), waits, now),
+        _ if is_wanted(newest) => {
+            // A job's task may have been queued for a long time.
+            let since = status_time(newest).filter(|_| is_job(service));
+            match waiting_since(since.or(Some(created_at(newest))), waits, now) {
+                ShortfallCause::Stalled if lacks_node(newest) => {
+                    ShortfallCause::Unscheduled(newest, Obstacle::Transition)
+                }
+                cause => cause,
+            }
+        }
         _ => waiting_since(status_time(newest), waits, now),
     })
 }
 
-/// Returns a slot's latest consecutive failures, newest first. `tasks` are ordered by age.
-fn latest_failures<'a>(tasks: &[&'a Task]) -> impl Iterator<Item = &'a Task> {
+/// Returns a slot's latest consecutive failures whose cause could still apply, newest first. A
+/// newer task with another spec or another version of a secret or config ends them. `tasks` are
+/// ordered by age.
+fn latest_failures<'a>(state: &State, tasks: &[&'a Task]) -> impl Iterator<Item = &'a Task> {
     let ended = (tasks.iter().rev().copied()).skip_while(|task| !is_final(task) && is_wanted(task));
-    // The version also changes with the service's labels, which don't affect its tasks.
-    let is_alike = |task: &Task| {
+    let applies = move |task: &Task| {
         tasks.last().is_some_and(|newest| {
-            task.spec_version == newest.spec_version || task.spec == newest.spec
+            // The version also changes with the service's labels, which don't affect its tasks.
+            (task.spec_version == newest.spec_version || task.spec == newest.spec)
+                && (task.id == newest.id || state.versions().holds_current_versions(task))
         })
     };
-    ended.take_while(move |task| is_alike(task) && has_failed(task))
+    ended.take_while(move |task| applies(task) && has_failed(task))
 }
 
-/// Returns the time at which a running task is considered stable, if `failure` may be part of a
-/// crash loop.
-fn stable_at(running: &Task, failure: &Task) -> Option<OffsetDateTime> {
-    let period = Some(run_time(failure)).filter(|duration| *duration < MAX_LOOP_PERIOD)?;
+/// Returns the latest failures that may repeat although a newer task is running. That task already
+/// shows that its engine, node, and image work.
+fn latest_crashes<'a>(state: &State, tasks: &[&'a Task]) -> Vec<&'a Task> {
+    let failures = latest_failures(state, tasks);
+    (failures.take_while(|task| outcome(task) != Outcome::Lost)).collect()
+}
+
+/// Returns the time at which a running task is considered stable, if the `crashes` may be a loop.
+fn stable_at(state: &State, running: &Task, crashes: &[&Task]) -> Option<OffsetDateTime> {
+    // With `start-first`, a task isn't to blame for the failures of its replacements.
+    let last = (crashes.first()).filter(|task| created_at(task) <= created_at(running))?;
+    let last = Some(run_time(last)).filter(|run| *run < MAX_LOOP_PERIOD)?;
+    // The oldest crash ended a time in which the replica worked.
+    let runs = crashes.split_last()?.1.iter().map(|task| run_time(task));
+    let longest = runs
+        .filter(|run| *run < SLOW_LOOP_PERIOD)
+        .fold(last, Ord::max);
     let since = opt_date_time(running.running_since.as_ref())?;
-    Some(since.saturating_add(STABLE_AFTER.max(period * 2)))
+    Some(since.saturating_add(recovery_time(longest, has_health_check(state, running))))
 }
 
 /// Returns the failed tasks that are needed to recognize a crash loop, and the time at which they
 /// stop being needed, if that is known. `tasks` belong to one slot, and are ordered by age.
 pub(super) fn crash_evidence<'a>(
+    state: &State,
     tasks: &[&'a Task],
     now: OffsetDateTime,
 ) -> (Vec<&'a Task>, Option<OffsetDateTime>) {
-    let failures: Vec<_> = latest_failures(tasks).take(2).collect();
+    let failures: Vec<_> = latest_failures(state, tasks).take(2).collect();
     // With `start-first`, an older task keeps running while its replacements fail.
     let running = (tasks.iter().rev())
         .find(|task| is_wanted(task))
         .filter(|task| observed_state(task) == TaskState::Running);
-    match running
-        .zip(failures.first())
-        .map(|(it, failure)| stable_at(it, failure))
-    {
+    match running.map(|it| stable_at(state, it, &latest_crashes(state, tasks))) {
         None => (failures, None),
         Some(Some(until)) if now < until => (failures, Some(until)),
         Some(_) => (Vec::new(), None),

@@ -1,9 +1,11 @@
+use proptest::prelude::*;
 
 use super::*;
 use crate::{
     objects::{
-        ExitHealth, PortConfig, ReportTasks, RestartPolicy, TaskReport, command::Op,
-        restart_policy::Condition,
+        Availability, ExitHealth, NodeSpec, PortConfig, ReportTasks, RestartPolicy, ServiceSpec,
+        TaskReport, command::Op, port_config::PublishMode, restart_policy::Condition,
+        update_config::Order,
     },
     plan::outcome::SERVER_RUN_TIME,
     plan::testing::{World, global, replicated, replicated_job, task_spec},
@@ -63,7 +65,7 @@ fn a_crash_loop_is_reported_even_while_its_task_runs() {
             assert_eq!(summary(&world, &id), after_restart);
         }
         assert_eq!(world.settle().is_some(), history < 3);
-        world.run_for(STABLE_AFTER);
+        world.run_for(Duration::seconds(30));
         assert_eq!(summary(&world, &id), "");
         assert_eq!(world.state.tasks().count() as i64, history.clamp(1, 3));
     }
@@ -223,4 +225,133 @@ fn a_job_is_missing_only_the_tasks_that_failed() {
     world.report(&tasks[0], TaskState::Complete);
     world.report(&tasks[1], TaskState::Failed);
     assert_eq!(summary(&world, &id), "1/2 failing");
+}
+
+#[test]
+fn failures_to_start_end_as_soon_as_a_task_runs() {
+    let mut world = World::with_nodes(1);
+    let id = world.add_service(replicated("web", 1));
+    for _ in 0..3 {
+        world.settle();
+        end_one(&mut world, &id, TaskState::Rejected);
+        assert_eq!(summary(&world, &id), "0/1 failing");
+        world.pass(Duration::seconds(6));
+    }
+    world.run();
+    assert_eq!(summary(&world, &id), "");
+}
+
+#[test]
+fn a_crash_loop_ends_once_a_task_has_clearly_outlasted_its_predecessors() {
+    let mut world = World::with_nodes(1);
+    let id = world.add_service(replicated("web", 1));
+    world.run();
+    // The first run was the time before the loop, so its length doesn't matter.
+    for seconds in [200, 20, 1] {
+        world.pass(Duration::seconds(seconds));
+        end_one(&mut world, &id, TaskState::Failed);
+        world.run_for(Duration::seconds(5));
+    }
+    world.run_for(Duration::seconds(44));
+    assert_eq!(summary(&world, &id), "0/1 failing");
+    world.run_for(Duration::seconds(2));
+    assert_eq!(summary(&world, &id), "");
+}
+
+fn with_host_port(mut spec: ServiceSpec) -> ServiceSpec {
+    spec.endpoint.get_or_insert_default().ports = vec![PortConfig {
+        target_port: 80,
+        published_port: 8080,
+        publish_mode: PublishMode::Host.into(),
+        ..PortConfig::default()
+    }];
+    spec
+}
+
+#[test]
+fn a_task_that_waits_for_its_predecessors_port_is_starting_unless_that_keeps_running() {
+    for order in [Order::StopFirst, Order::StartFirst] {
+        let mut world = World::with_nodes(1);
+        let id = world.add_service(with_host_port(global("proxy")));
+        world.run();
+        world.change_service(&id, |spec| {
+            spec.update.get_or_insert_default().set_order(order);
+            task_spec(spec).force_update += 1;
+        });
+        world.settle();
+        let stalled = stalled_update(&world.state, world.service(&id), world.now);
+        if order == Order::StartFirst {
+            assert!(matches!(
+                stalled,
+                Some(ShortfallCause::Unscheduled(_, Obstacle::Predecessor))
+            ));
+        } else {
+            assert!(stalled.is_none());
+            assert_eq!(summary(&world, &id), "0/1 starting");
+            world.pass(START_TIMEOUT * 2);
+            assert_eq!(summary(&world, &id), "0/1 unscheduled");
+        }
+    }
+}
+
+#[test]
+fn a_job_that_waits_for_its_own_tasks_is_not_failing() {
+    let mut world = World::with_nodes(1);
+    let id = world.add_service(with_host_port(replicated_job("batch", 2, 2)));
+    world.run_for(Duration::HOUR);
+    assert_eq!(summary(&world, &id), "1/2 starting");
+}
+
+proptest! {
+    /// The real scheduler is the model: it must place a task once the obstacle is removed, and it
+    /// must never place one that has a lasting obstacle.
+    #[test]
+    fn removing_the_obstacle_gives_a_task_a_node(
+        nodes in prop::collection::vec((0..4_u8, any::<bool>(), any::<bool>()), 1..4),
+    ) {
+        let mut world = World::with_nodes(nodes.len());
+        let constrained = |mut spec: ServiceSpec, constraint: String| {
+            task_spec(&mut spec).placement.get_or_insert_default().constraints = vec![constraint];
+            with_host_port(spec)
+        };
+        let label = |spec: &mut NodeSpec| {
+            spec.annotations.get_or_insert_default().labels.insert("db".into(), "yes".into());
+        };
+        for (index, (condition, has_label, has_holder)) in nodes.into_iter().enumerate() {
+            let node = format!("n{}", index + 1);
+            if has_holder {
+                world.add_service(constrained(replicated(&format!("on-{node}"), 1), format!("node.id=={node}")));
+                world.run();
+            }
+            if has_label {
+                world.change_node(&node, label);
+            }
+            match condition {
+                0 => world.change_node(&node, |spec| spec.set_availability(Availability::Drain)),
+                1 => world.change_node(&node, |spec| spec.set_availability(Availability::Pause)),
+                2 => world.set_node_state(&node, NodeState::Down),
+                _ => {}
+            }
+        }
+        let id = world.add_service(constrained(replicated("db", 1), "node.labels.db==yes".into()));
+        // A node can lack the label, have a task with the port, and be unavailable.
+        for _ in 0..5 {
+            world.run();
+            let task = world.only(&id);
+            if !lacks_node(&task) {
+                return Ok(());
+            }
+            let state = world.state.clone();
+            match obstacle(&state, &task) {
+                Obstacle::Constraints => world.change_node("n1", label),
+                Obstacle::Down(node) => world.set_node_state(&node.id, NodeState::Ready),
+                Obstacle::Drained(node) | Obstacle::Paused(node) => {
+                    world.change_node(&node.id, |spec| spec.set_availability(Availability::Active));
+                }
+                Obstacle::HostPort { port: 8080, holder } => world.scale(&holder.service_id, 0),
+                other => prop_assert!(false, "{other:?}"),
+            }
+        }
+        prop_assert!(false, "the task still has no node");
+    }
 }

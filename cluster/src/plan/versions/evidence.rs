@@ -57,8 +57,11 @@ impl Attempt<'_> {
             _ if !self.worked_before() && self.changed_at().is_some() => Evidence::Deferred,
             _ if !self.worked_before() => Evidence::None,
             Outcome::Lost => Evidence::Deferred,
-            Outcome::Crashed if self.has_other_cause() => Evidence::Deferred,
-            Outcome::Crashed | Outcome::Unhealthy => Evidence::Against,
+            Outcome::Crashed
+            | Outcome::Unhealthy {
+                is_clean_exit: false,
+            } if self.has_other_cause() => Evidence::Deferred,
+            Outcome::Crashed | Outcome::Unhealthy { .. } => Evidence::Against,
             Outcome::Completed if self.has_quit() => Evidence::Against,
             Outcome::Completed => Evidence::None,
         }
@@ -140,7 +143,7 @@ impl ServiceView<'_> {
         match outcome(task) {
             Outcome::Live | Outcome::Stopped => false,
             Outcome::Completed => always_restarts(task) && has_check(),
-            Outcome::Lost | Outcome::Crashed | Outcome::Unhealthy => true,
+            Outcome::Lost | Outcome::Crashed | Outcome::Unhealthy { .. } => true,
         }
     }
 

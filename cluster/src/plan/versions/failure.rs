@@ -13,7 +13,7 @@ use crate::{
         update_config::FailureAction, version_change::Change, version_record::Rollout,
     },
     plan::{
-        outcome::{Outcome, outcome},
+        outcome::{Outcome, outcome, task_error},
         task::{exited_on_its_own, status_time},
         times::after,
     },
@@ -50,12 +50,11 @@ pub fn pending_rejection(state: &State, object: PayloadId<'_>) -> Option<(String
 
 pub(super) fn describe_failure(task: &Task) -> String {
     let error = match outcome(task) {
-        Outcome::Unhealthy => "its container became unhealthy",
         Outcome::Completed => {
             "it exited with code 0, but it is meant to keep running (if it stays down, run \
              `docker service update --force` for its service)"
         }
-        _ => task.status().err.as_str(),
+        _ => task_error(task),
     };
     format!("task {} failed with this version: {error}", task_name(task))
 }

@@ -31,7 +31,7 @@ pub use self::{
     deploy::{reported_update_status, unverified_tasks},
     failure::pending_rejection,
     image_check::image_check_problem,
-    monitor::monitoring_left,
+    monitor::{has_health_check, monitoring_left},
     status::{Exclusion, RolloutStatus, exclusion, rollout_status},
     trial::{Contact, Contacts},
 };

@@ -37,7 +37,7 @@ pub(super) fn health_check_time(task: &Task) -> Duration {
 }
 
 /// Returns true if a task's spec declares a health check or its node has reported one.
-pub(super) fn has_health_check(state: &State, task: &Task) -> bool {
+pub fn has_health_check(state: &State, task: &Task) -> bool {
     !declared_check_time(task).is_zero()
         || can_change(state, task) && !health_check_time(task).is_zero()
 }

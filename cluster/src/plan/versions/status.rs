@@ -1,10 +1,10 @@
 //! Tells a client that waits for a version what to wait for, and whether the rollout has failed.
 
-use time::{Duration, OffsetDateTime};
+use time::OffsetDateTime;
 
 use super::{
     Attempt, DeliveryState, ServiceView,
-    delivery_state::{delivery_state, is_reachable, is_replaced},
+    delivery_state::{delivery_state, is_replaced},
     evidence::Evidence,
     failure::describe_failure,
     tasks_awaiting_trial,
@@ -13,14 +13,12 @@ use crate::{
     PayloadId, State, is_final,
     objects::{Service, Task, TaskOrigin, tasks::is_wanted},
     plan::{
+        outcome::task_error,
         task::{created_at, status_time},
         times::opt_date_time,
     },
     service_name, task_name,
 };
-
-/// How long the scheduler gets to use the place of a task that has ended.
-const SCHEDULING_TIME: Duration = Duration::seconds(2);
 
 /// Why a rollout doesn't wait for a task. No such task is going to keep an old value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -57,12 +55,7 @@ pub fn exclusion(
     let Some(view) = ServiceView::from_task(state, task).filter(|_| is_wanted(task)) else {
         return Some(Exclusion::Stopping);
     };
-    // A replacement may need the port or the resources of a task that hasn't released them yet.
-    let is_leaving = |task: &Task| {
-        let is_gone = is_final(task) && status_time(task) < Some(now - SCHEDULING_TIME);
-        (is_final(task) || !is_wanted(task) && is_reachable(state, task)) && !is_gone
-    };
-    if view.is_unplaceable(task) && !(is_replacement(task) && view.tasks().any(is_leaving)) {
+    if view.is_unplaceable(task) {
         return Some(Exclusion::Unplaceable);
     }
     view.keeps_failing(task, object, now)
@@ -183,7 +176,7 @@ impl Attempt<'_> {
     }
 
     pub(super) fn describe_casualty(&self) -> String {
-        let error = &self.task.status().err;
+        let error = task_error(self.task);
         let service = service_name(self.view.service);
         format!("no task of service {service} keeps running with the new data: {error}")
     }

@@ -20,14 +20,11 @@ use crate::{
     },
     observed_state,
     plan::{
-        outcome::{Outcome, exit_health, outcome},
+        outcome::{Outcome, exit_health, outcome, recovery_time},
         task::{exited_on_its_own, running_since, status_time},
     },
     versions::objects_of,
 };
-
-/// Added to twice the longest failed run, because even very short runs vary in length.
-const RECOVERY_MARGIN: Duration = Duration::seconds(5);
 
 /// Returns the secret and config versions that a new task's predecessor had. `slot` holds the
 /// earlier tasks, oldest first.
@@ -101,8 +98,10 @@ pub(crate) fn is_retried(state: &State, service: &Service, last: &Task) -> bool 
         held().any(|version| version.is_rejected() && version.trials.contains(&service.id));
     let may_be_fixed = match outcome(last) {
         Outcome::Live | Outcome::Stopped => false,
-        Outcome::Unhealthy => true,
-        Outcome::Crashed | Outcome::Lost => {
+        Outcome::Unhealthy {
+            is_clean_exit: true,
+        } => true,
+        Outcome::Crashed | Outcome::Unhealthy { .. } | Outcome::Lost => {
             failed_trial
                 || held().any(|version| version.is_safe() && version.failed_task().is_some())
                 || !state.versions().holds_current_versions(last)
@@ -177,12 +176,8 @@ impl ServiceView<'_> {
     /// pass its health check.
     pub(super) fn streak(&self, task: &Task, at: Option<OffsetDateTime>) -> Option<FailureStreak> {
         let streak = task.contents().failures?;
-        let longer = streak.longest_run().saturating_mul(2) + RECOVERY_MARGIN;
-        let run = run_time(task, at);
-        let is_first_to_pass = streak.longest_run().is_zero()
-            && run.is_positive()
-            && has_health_check(self.state, task);
-        (!is_first_to_pass && run < longer.min(self.period(task, true, true))).then_some(streak)
+        let needed = recovery_time(streak.longest_run(), has_health_check(self.state, task));
+        (run_time(task, at) < needed.min(self.period(task, true, true))).then_some(streak)
     }
 
     /// Returns the failures that a task's successor inherits. They include the task's own failure if

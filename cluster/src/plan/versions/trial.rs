@@ -18,16 +18,15 @@ use super::{
 use crate::{
     PayloadId, State, is_final,
     objects::{
-        Availability::Active,
-        EndTrials, NodeState, Service, Task, TaskState, VersionHistory, VersionRecord,
+        EndTrials, Service, Task, TaskState, VersionHistory, VersionRecord,
         command::Op,
-        nodes::{has_availability, node_state},
         tasks::{is_job, is_wanted},
     },
     observed_state,
     plan::{
         orchestrator::tasks_awaiting_restart,
         outcome::{Outcome, outcome},
+        scheduler::obstacle::{lacks_node, obstacle},
         task::{created_at, status_time},
         times::{after, opt_date_time},
     },
@@ -238,14 +237,9 @@ impl<'a> ServiceView<'a> {
         tasks
     }
 
-    /// Returns true if no node can run a task. After an election, that isn't known until the nodes
-    /// have reconnected.
+    /// Returns true if no node can run a task, and waiting won't change that.
     pub(super) fn is_unplaceable(&self, task: &Task) -> bool {
-        let mut nodes = (self.state.nodes()).filter(|node| has_availability(node, Active));
-        observed_state(task) < TaskState::Assigned
-            && is_wanted(task)
-            && !task.status().err.is_empty()
-            && nodes.all(|node| node_state(node) != NodeState::Unknown)
+        lacks_node(task) && !obstacle(self.state, task).is_temporary()
     }
 
     /// Returns true if a task was given any version that hasn't passed its trial.

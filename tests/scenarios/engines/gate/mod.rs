@@ -4,6 +4,7 @@ mod attachments;
 mod authorization;
 mod daemon_restarts;
 mod engine_restarts;
+mod findings;
 mod health;
 mod killed_updates;
 mod managers_change;

@@ -113,25 +113,30 @@ pub(super) async fn resolve<T>(
     let path = format!("{}?{}", kind.route, filters(&[("name", &names)]));
     // The filter matches name prefixes, so look for an exact match.
     let found: Vec<PayloadSummary> = client.get(&path).await?;
-    references
-        .iter()
-        .map(|reference| {
-            let object = found
-                .iter()
-                .find(|object| object.spec.name == reference.source);
-            object
-                .map(|object| convert(reference, &object.id))
-                .ok_or_else(|| {
-                    Failure::refused(format!("{} {} does not exist", kind.noun, reference.source))
-                        .hint(format!(
-                            "create it with `waxseal {0} create {1} -`, or run `waxseal {0} ls` \
-                             to list the existing ones",
-                            kind.noun,
-                            shell_word(&reference.source)
-                        ))
-                })
-        })
-        .collect()
+    let mut resolved = Vec::new();
+    for reference in &references {
+        let Some(object) = found.iter().find(|it| it.spec.name == reference.source) else {
+            return Err(missing(client, kind, &reference.source).await);
+        };
+        resolved.push(convert(reference, &object.id));
+    }
+    Ok(resolved)
+}
+
+/// The daemon's response to a lookup may suggest a similar name.
+async fn missing(client: &Client, kind: Kind, name: &str) -> Failure {
+    let hint = match client.get_one::<PayloadSummary>(kind.route, name).await {
+        Err(waxseal_client::Error::Rejected {
+            hint: Some(hint), ..
+        }) => hint,
+        _ => format!(
+            "create it with `waxseal {0} create {1} -`, or run `waxseal {0} ls` to list the \
+             existing ones",
+            kind.noun,
+            shell_word(name)
+        ),
+    };
+    Failure::refused(format!("{} {name} does not exist", kind.noun)).hint(hint)
 }
 
 #[cfg(test)]

@@ -2,7 +2,8 @@
 //! expired may not have one.
 
 use time::OffsetDateTime;
-use waxseal_api::{Warning, WarningCode};
+use waxseal_api::{Warning, WarningCode, health::retry_severity};
+use waxseal_api_types::findings::Severity;
 use waxseal_ca::{CaKind, CaValidity};
 use waxseal_cluster::{
     State,
@@ -45,6 +46,13 @@ pub(crate) fn expirations(view: &View) -> Vec<(&'static str, OffsetDateTime)> {
 pub(crate) fn node_expiration(view: &View) -> Option<OffsetDateTime> {
     let tls = &view.local_manager.as_ref()?.tls;
     Some(tls.credentials()?.not_after(&tls.trust()))
+}
+
+/// Returns how serious it is if this node can't renew its certificate now.
+pub(super) fn renewal_severity(view: &View, now: OffsetDateTime) -> Option<Severity> {
+    let credentials = view.local_manager.as_ref()?.tls.credentials()?;
+    let (start, end) = (credentials.identity().not_before, node_expiration(view)?);
+    (start <= now).then(|| retry_severity(end - now, end - start))
 }
 
 /// Returns the CAs in a manager's copy of the state, and any others that this node depends on.

@@ -14,8 +14,9 @@ use waxseal_agent::{AgentStatus, SessionStatus};
 use waxseal_api::{
     HostEngine, LocalNode, ManagerGroup, UnlockMethodInfo, Warning, WarningCode,
     authorization_warning,
-    health::{Situation, is_about_reporter, manager_warning},
+    health::{Situation, is_about_reporter, manager_warning, retry_severity},
 };
+use waxseal_api_types::findings::Severity;
 use waxseal_autolock::LocalNodeState;
 use waxseal_cluster::{
     State, hostname,
@@ -109,11 +110,13 @@ impl Daemon {
         );
         warnings.extend(expiry::warnings(&view, self.now()));
         warnings.extend(self.manager_warnings(&view, manager.as_deref(), &problems));
-        warnings.extend(
-            agent
-                .iter()
-                .flat_map(|agent| agent_warnings(agent, &problems)),
-        );
+        warnings.extend(agent.iter().flat_map(|agent| {
+            agent_warnings(
+                agent,
+                &problems,
+                expiry::renewal_severity(&view, self.now()),
+            )
+        }));
         if view.state == LocalNodeState::Inactive {
             warnings.extend(self.data_root_warnings(problems.came_late));
         }
@@ -194,6 +197,7 @@ impl Daemon {
             .map(|warning| NodeProblem {
                 code: warning.code.name(),
                 message: warning.message.clone(),
+                severity: warning.severity.map_or("", |it| it.name()).to_owned(),
             });
         let configured: Vec<_> = config.live.borrow().unlock.ways().collect();
         let has_metrics_address = config.live.borrow().metrics_addr.is_some();
@@ -243,8 +247,16 @@ impl Daemon {
         let failing = ways.iter().flat_map(|way| &way.problem);
         warnings.extend(coded(WarningCode::UnlockMethodFailing, failing));
         warnings.extend(self.unlock_warnings());
-        let overdue = self.context.identities.summary().warning;
-        warnings.extend(coded(WarningCode::IdentityRenewalOverdue, overdue));
+        let identities = self.context.identities.summary();
+        let overdue = identities.overdue.iter();
+        let severity = overdue
+            .map(|(end, lifetime)| retry_severity(*end - self.now(), *lifetime))
+            .min();
+        let overdue = coded(WarningCode::IdentityRenewalOverdue, identities.warning);
+        warnings.extend(overdue.map(|warning| Warning {
+            severity,
+            ..warning
+        }));
         if let Some((engine, gate)) = engine.zip(self.context.gate.as_ref()) {
             let status = gate.status().borrow().clone();
             let code = if status.is_blocked_by_live_restore {
@@ -466,7 +478,12 @@ fn raft_warnings(manager: &Manager) -> Vec<Warning> {
     manager.problems().iter().map(manager_warning).collect()
 }
 
-fn agent_warnings(agent: &AgentStatus, problems: &Problems) -> Vec<Warning> {
+/// `severity` applies to a failed renewal.
+fn agent_warnings(
+    agent: &AgentStatus,
+    problems: &Problems,
+    severity: Option<Severity>,
+) -> Vec<Warning> {
     let mut warnings = Vec::new();
     let session = problems
         .refusal
@@ -476,8 +493,11 @@ fn agent_warnings(agent: &AgentStatus, problems: &Problems) -> Vec<Warning> {
     warnings.extend(coded(WarningCode::NoSession, session));
     let renewal = agent.renewal.error.as_ref();
     let failed = |error| match agent.renewal.rejoin_reason {
-        None => WarningCode::RenewalFailed
-            .warning(format!("failed to renew the node certificate: {error}")),
+        None => Warning {
+            severity,
+            ..WarningCode::RenewalFailed
+                .warning(format!("failed to renew the node certificate: {error}"))
+        },
         Some(away) => WarningCode::RejoinPending.warning(format!(
             "this node is disconnected from its cluster ({away}) and is trying to rejoin with its \
              previous key: {error}"

@@ -10,7 +10,7 @@ use waxseal_tests::eventually;
 
 use self::ca::{Behavior, Ca};
 use super::{
-    health::{Code, Critical, Doctor, Warning},
+    health::{Code, Critical, Doctor, Notice, Warning},
     support::{Managers, SOON, back_up},
 };
 
@@ -90,7 +90,7 @@ fn a_ca_that_fails_for_a_week_sees_at_most_four_failed_validations_an_hour() -> 
             "secret refresh --wait site",
             r"the proxy\u{1b} said 404",
         )?;
-        let pending = doctor.finds(Code::CertificatePending, Warning, SECRET, "refresh --wait")?;
+        let pending = doctor.finds(Code::CertificatePending, Notice, SECRET, "refresh --wait")?;
         pending.says("placeholder").map(drop)?;
         // For three hours, a job replaces the source and the secret, and leaders keep crashing.
         for step in 0..36 {
@@ -138,7 +138,7 @@ fn a_ca_that_fails_for_a_week_sees_at_most_four_failed_validations_an_hour() -> 
         let pending = doctor.finds(Code::CertificatePending, Critical, SECRET, "refresh --wait")?;
         let failing = doctor.finds(
             Code::SecretRefreshFailing,
-            Critical,
+            Warning,
             "source public",
             "refresh",
         )?;
@@ -388,5 +388,26 @@ fn the_weekly_limit_can_be_raised_for_a_private_ca() -> Result<()> {
         cli.ok_line(renew)?;
         serves(&nodes, &ca, 5)?;
         fails(&nodes[0], renew, "--weekly-limit")
+    })
+}
+
+#[test]
+#[ignore = "slow; run tests/run"]
+fn a_failed_renewal_is_not_an_alarm_while_plenty_of_time_is_left() -> Result<()> {
+    simulate(|| {
+        let (nodes, ca) = with_certificate()?;
+        let doctor = Doctor::on(&nodes[0]);
+        ca.records().behavior = Behavior::FailsValidations;
+        for (days, severity) in [(62, Notice), (22, Warning), (6, Critical)] {
+            pass(days * DAY);
+            let found = doctor.finds(
+                Code::SecretRefreshFailing,
+                severity,
+                "source public",
+                "retries",
+            )?;
+            drop(found.says("secret site")?);
+        }
+        Ok(())
     })
 }

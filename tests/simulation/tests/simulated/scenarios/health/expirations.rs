@@ -187,7 +187,7 @@ fn an_external_ca_that_does_not_respond_is_reported() -> Result<()> {
         )?;
         manager.cli.ok_line("node renew --detach worker")?;
         let step = "fix the external CA";
-        let found = doctor.finds(Code::ExternalCaFailing, Critical, "cluster", step)?;
+        let found = doctor.finds(Code::ExternalCaFailing, Warning, "cluster", step)?;
         // A certificate that can't be renewed counts in a forecast.
         let later = Doctor::with(&manager, "--at 100d").run()?.findings;
         let mut codes = later.iter().map(|finding| finding.code);

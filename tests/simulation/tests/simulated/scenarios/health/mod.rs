@@ -8,6 +8,7 @@ mod keys;
 mod managers;
 mod nodes;
 mod production;
+mod quiet;
 mod secrets;
 mod services;
 mod unlock;

@@ -131,7 +131,7 @@ fn removal_is_offered_only_for_a_node_that_has_been_down_for_long() -> Result<()
             .cli
             .ok_line("node update --availability drain worker")?;
         worker.power_off();
-        let found = doctor.finds(Code::NodeDown, Warning, WORKER, "start worker")?;
+        let found = doctor.finds(Code::NodeDown, Notice, WORKER, "start worker")?;
         skip(Duration::from_mins(61));
         let removal = format!("node rm {id}");
         let later = doctor.finds(Code::NodeDown, Warning, WORKER, &removal)?;
@@ -194,7 +194,7 @@ fn a_follower_shows_the_problems_on_a_workers_host() -> Result<()> {
 
         worker.host.set_space(Space::Exhausted);
         follower.cli.ok_line("node renew --detach worker")?;
-        let found = doctor.finds(Code::RenewalFailed, Critical, WORKER, "disk has space")?;
+        let found = doctor.finds(Code::RenewalFailed, Notice, WORKER, "disk has space")?;
         worker.host.set_space(Space::Free);
         found.says("No space left")?.clears()
     })
@@ -256,5 +256,21 @@ fn an_election_does_not_hide_a_workers_problem() -> Result<()> {
         );
         worker.host.set_clock(time::Duration::ZERO);
         found.clears()
+    })
+}
+
+#[test]
+fn nodes_with_the_same_hostname_are_told_apart() -> Result<()> {
+    simulate(|| {
+        let (manager, mut worker) = super::pair("")?;
+        let mut clone = Node::prepare("clone");
+        "worker".clone_into(&mut clone.name);
+        clone.up()?;
+        clone.join(&manager.worker_token()?, &manager.remote())?;
+        let id = waxseal_tests::node_id(&worker.engine)?;
+        let name = format!("worker ({id} at {})", worker.host.address());
+        worker.power_off();
+        let found = Doctor::on(&manager).finds(Code::NodeDown, Critical, WORKER, &name)?;
+        found.says(&name).map(drop)
     })
 }

@@ -85,7 +85,7 @@ fn an_update_that_cannot_start_its_task_is_reported_while_the_old_task_runs() ->
             .call("POST", &path, Some(spec))?
             .expect(200)?;
         let doctor = Doctor::on(&manager);
-        let found = doctor.finds(Code::ServiceUpdateStalled, Critical, WEB, "service ps web")?;
+        let found = doctor.finds(Code::ServiceUpdateStalled, Warning, WEB, "service ps web")?;
         doctor.lacks(Code::ServiceBelowReplicas)?;
         manager.cli.ok_line("service update --rollback web")?;
         found.says("can't be scheduled")?.clears()?;
@@ -258,5 +258,82 @@ fn a_service_that_publishes_the_managers_port_is_reported() -> Result<()> {
         )?;
         manager.cli.ok_line("service rm web")?;
         found.clears()
+    })
+}
+
+#[test]
+fn a_pinned_service_is_told_to_get_its_node_back() -> Result<()> {
+    simulate(|| {
+        let (manager, mut worker) = pair("")?;
+        let (doctor, run) = (Doctor::on(&manager), |line: &str| manager.cli.ok_line(line));
+        let id = waxseal_tests::node_id(&worker.engine)?;
+        let pinned = "--constraint node.hostname==worker";
+        run(&format!("service create --name web {pinned} -- web"))?;
+        run(&format!(
+            "service create --name agent --mode global {pinned} -- agent"
+        ))?;
+        let activate = format!("node update --availability active {id}");
+        run("node update --availability drain worker")?;
+        let found = doctor.finds(Code::ServiceBelowReplicas, Critical, WEB, &activate)?;
+        let global = doctor.finds(
+            Code::ServiceWithoutNodes,
+            Notice,
+            "service agent",
+            &activate,
+        )?;
+        ensure!(!found.finding.fix.contains("constraint"));
+        drop(found.says("node worker could run it, but is drained")?);
+        run("node update --availability pause worker")?;
+        let found = doctor.finds(Code::ServiceBelowReplicas, Critical, WEB, &activate)?;
+        run(&activate)?;
+        found.says("is paused")?.clears()?;
+        global.clears()?;
+
+        worker.power_off();
+        let found = doctor.finds(
+            Code::ServiceBelowReplicas,
+            Critical,
+            WEB,
+            "bring worker back",
+        )?;
+        worker.up()?;
+        found.says("is down")?.clears()?;
+
+        run("service create -d --name db --constraint node.hostname==wroker -- db")?;
+        let step = "--constraint-rm node.hostname==wroker";
+        let found = doctor.finds(Code::ServiceBelowReplicas, Critical, "service db", step)?;
+        found.says("the nodes have: manager, worker").map(drop)
+    })
+}
+
+#[test]
+fn a_new_version_of_a_secret_ends_the_failures_that_came_before_it() -> Result<()> {
+    simulate(|| {
+        let manager = Node::start("manager")?;
+        manager.init(&[])?;
+        let write = |line: &str, value: &[u8]| {
+            manager
+                .cli
+                .ok_with_input(&Vec::from_iter(line.split(' ')), value)
+        };
+        write("secret create key -", b"first")?;
+        manager
+            .cli
+            .ok_line("service create --name web --secret key -- web")?;
+        for _ in 0..3 {
+            std::thread::sleep(Duration::from_secs(60));
+            manager.tasks.crash();
+        }
+        std::thread::sleep(Duration::from_secs(15));
+        let doctor = Doctor::on(&manager);
+        let found = doctor.finds(
+            Code::ServiceBelowReplicas,
+            Critical,
+            WEB,
+            "service logs web",
+        )?;
+        drop(found.says("is running again")?);
+        write("secret update -d key -", b"second")?;
+        doctor.lacks(Code::ServiceBelowReplicas)
     })
 }

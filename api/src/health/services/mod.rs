@@ -1,5 +1,8 @@
 //! Rules for services: missing tasks, paused updates, and ports that the cluster needs.
 
+mod causes;
+mod obstacles;
+
 use waxseal_api_types::{
     WarningCode as Code,
     findings::{Finding, Severity},
@@ -7,20 +10,18 @@ use waxseal_api_types::{
 use waxseal_cluster::{
     State, VARIABLES_LEVEL, counted, is_final,
     objects::{
-        Service, Task, TaskState,
+        Service, Task,
         port_config::{Protocol, PublishMode},
         service_spec::Mode,
         update_status,
     },
-    observed_state,
     plan::{
-        Shortfall, ShortfallCause, has_only_finished, is_current, is_job, is_wanted, shortfall,
-        stalled_update, unplaceable, was_interrupted,
+        Shortfall, ShortfallCause, has_only_finished, is_current, is_job, is_wanted,
+        rollback_blocker, service_obstacle, shortfall, stalled_update, task_error, unplaceable,
+        update_failure,
     },
     service_name, shell_word, variables,
-    versions::{held_version, objects_of},
 };
-use waxseal_secrets::Kind;
 
 use super::{Inputs, Refine, finding, secrets::roll_back, subject};
 
@@ -36,7 +37,7 @@ pub(super) fn check(inputs: &Inputs, state: &State, findings: &mut Vec<Finding>)
     for service in services.filter(|service| inputs.scope().sees::<Service>(state, service)) {
         let name = service_name(service);
         let missing = match shortfall(state, service, inputs.now) {
-            Some(shortfall) => Some(missing_tasks(state, service, shortfall)),
+            Some(shortfall) => Some(missing_tasks(inputs, state, service, shortfall)),
             None => {
                 without_nodes(inputs, state, service).or_else(|| stalled(inputs, state, service))
             }
@@ -79,124 +80,42 @@ fn missing_variables(state: &State, service: &Service) -> Option<Finding> {
     })
 }
 
-fn describe(cause: ShortfallCause) -> String {
-    match cause {
-        ShortfallCause::Finished => "a task has exited with 0".to_owned(),
-        ShortfallCause::Starting => "a task is starting".to_owned(),
-        ShortfallCause::Stalled => "a task is taking too long to start".to_owned(),
-        ShortfallCause::Unscheduled(task) => format!("a task can't be scheduled: {}", error(task)),
-        ShortfallCause::Ended => {
-            "its restart policy doesn't replace a task that has stopped".to_owned()
-        }
-        ShortfallCause::Restarting(task) | ShortfallCause::Unstable(task) => format!(
-            "a task is running again, but it keeps failing: {}",
-            error(task)
-        ),
-        ShortfallCause::Failing(task) if was_interrupted(task) => format!(
-            "a task was stopped from outside, such as by a reboot: {}",
-            error(task)
-        ),
-        ShortfallCause::Failing(task) => format!("a task failed: {}", error(task)),
-    }
-}
-
 fn stalled(inputs: &Inputs, state: &State, service: &Service) -> Option<Finding> {
     let cause = stalled_update(state, service, inputs.now)?;
-    let (name, reason) = (service_name(service), describe(cause));
+    let explanation = causes::explain(inputs, state, service, cause);
+    let (name, reason) = (service_name(service), &explanation.reason);
     let text = format!("the update of service {name} is stalled because {reason}");
-    Some(with_fix(
-        finding(Code::ServiceUpdateStalled, text),
-        state,
-        service,
-        cause,
-    ))
+    Some(explanation.fix(finding(Code::ServiceUpdateStalled, text), service))
 }
 
-fn missing_tasks(state: &State, service: &Service, shortfall: Shortfall) -> Finding {
-    let cause = describe(shortfall.cause);
+fn missing_tasks(
+    inputs: &Inputs,
+    state: &State,
+    service: &Service,
+    shortfall: Shortfall,
+) -> Finding {
+    let explanation = causes::explain(inputs, state, service, shortfall.cause);
     let (code, noun) = if is_job(service) {
         (Code::JobFailing, "job")
     } else {
         (Code::ServiceBelowReplicas, "service")
     };
-    let (name, available) = (service_name(service), shortfall.available);
+    let (name, available, reason) = (
+        service_name(service),
+        shortfall.available,
+        &explanation.reason,
+    );
     let desired = counted(shortfall.desired, "task");
-    let text = format!("{noun} {name} has {available} of {desired}, and {cause}");
+    let text = format!("{noun} {name} has {available} of {desired}, and {reason}");
     let found = match shortfall.cause {
         ShortfallCause::Starting => finding(Code::ServiceStarting, text).in_progress(),
         ShortfallCause::Finished => finding(code, text).severity(Severity::Notice),
         ShortfallCause::Unstable(_) => {
-            finding(Code::ServiceUnstable, format!("in {noun} {name}, {cause}"))
+            finding(Code::ServiceUnstable, format!("in {noun} {name}, {reason}"))
         }
         _ => finding(code, text),
     };
-    with_fix(found, state, service, shortfall.cause)
-}
-
-fn with_fix(found: Finding, state: &State, service: &Service, cause: ShortfallCause) -> Finding {
-    use ShortfallCause::{
-        Ended, Failing, Finished, Restarting, Stalled, Starting, Unscheduled, Unstable,
-    };
-    if let Failing(task) | Restarting(task) | Unstable(task) = cause
-        && let Some((kind, name)) = rejected_value(state, task)
-    {
-        return roll_back(found, kind, name);
-    }
-    let name = shell_word(service_name(service));
-    let action = match cause {
-        Starting => "wait for the task to start".to_owned(),
-        Stalled => "make sure that the task's node can pull the image, and that the health check \
-                    can pass"
-            .to_owned(),
-        Unscheduled(_) => "add a node that can run the task, or change the service's constraints \
-                           or reservations"
-            .to_owned(),
-        Ended | Finished => {
-            format!("to restart all of its tasks, run waxseal service update --force {name}")
-        }
-        Failing(task) if was_interrupted(task) => {
-            "wait for the task's replacement; if it doesn't start, check its node".to_owned()
-        }
-        Failing(task) | Restarting(task) if observed_state(task) == TaskState::Complete => format!(
-            "correct the service so that its program keeps running (see waxseal service logs \
-             {name}); if the program is meant to exit, create a job with --mode replicated-job \
-             instead"
-        ),
-        Failing(task) | Restarting(task) | Unstable(task) if task.running_since.is_some() => {
-            // Not every node records whether an outage sent the signal.
-            let outage = match task.status().container().exit_code {
-                ..=128 => "",
-                _ => "if the task's host or engine restarted, wait for a new task; otherwise, ",
-            };
-            format!(
-                "{outage}correct the error in waxseal service logs {name}, and update the service"
-            )
-        }
-        Failing(_) | Restarting(_) | Unstable(_) => {
-            "correct the cause of that error, and update the service".to_owned()
-        }
-    };
-    found
-        .fix(action)
-        .inspect(&["service", "ps", service_name(service)])
-}
-
-/// Returns the secret or config whose current version the task has, if that version was rejected.
-fn rejected_value<'a>(state: &'a State, task: &'a Task) -> Option<(Kind, &'a str)> {
-    objects_of(task).find_map(|object| {
-        let current = state.history(object)?.current()?;
-        let name = state.payload_annotations(object)?.name.as_str();
-        (current.is_rejected() && held_version(task, object.id) == current.number)
-            .then_some((object.kind, name))
-    })
-}
-
-fn error(task: &Task) -> &str {
-    match task.status().err.as_str() {
-        "" if observed_state(task) == TaskState::Complete => "its program exited with 0",
-        "" => "the node gave no reason",
-        error => error.trim_start_matches("task: "),
-    }
+    explanation.fix(found, service)
 }
 
 fn without_nodes(inputs: &Inputs, state: &State, service: &Service) -> Option<Finding> {
@@ -204,9 +123,11 @@ fn without_nodes(inputs: &Inputs, state: &State, service: &Service) -> Option<Fi
     if !is_global || state.tasks_of_service(&service.id).any(|it| is_wanted(it)) {
         return None;
     }
-    let reason = unplaceable(state, service, inputs.now)?;
+    let status = unplaceable(state, service, inputs.now)?;
+    let obstacle = service_obstacle(state, service, inputs.now)?;
+    let (reason, fix) = obstacles::explain(inputs, state, service, obstacle, &status);
     let text = format!("service {} has no tasks: {reason}", service_name(service));
-    let found = finding(Code::ServiceWithoutNodes, text);
+    let found = finding(Code::ServiceWithoutNodes, text).fix(fix);
     Some(found.inspect(&["service", "inspect", service_name(service)]))
 }
 
@@ -216,22 +137,31 @@ fn paused_update(state: &State, service: &Service) -> Option<Finding> {
     let name = service_name(service);
     let is_paused = matches!(status.state(), Paused | RollbackPaused);
     (is_paused && !has_only_finished(state, service)).then(|| {
-        let text = format!("the update of service {name} is paused: {}", status.message);
+        let reason = update_failure(state, service).map_or_else(
+            || status.message.clone(),
+            |task| format!("a new task failed: {}", task_error(task)),
+        );
+        let text = format!("the update of service {name} is paused: {reason}");
         let word = shell_word(name);
-        let next = if status.versions_only {
-            format!(
+        // Undoing a rollback would restore the settings that failed in the first place.
+        let can_roll_back = status.state() == Paused && service.previous_spec.is_some();
+        let next = match rollback_blocker(state, service) {
+            _ if status.versions_only => format!(
                 "correct or roll back the secret or config that changed, and run docker service \
                  update {word}"
-            )
-        } else if status.state() == Paused && service.previous_spec.is_some() {
-            format!("correct the service and update it again, or roll it back with docker service rollback {word}")
-        } else {
-            // Undoing a rollback would restore the settings that failed in the first place.
-            "correct the service and update it again".to_owned()
+            ),
+            _ if !can_roll_back => "correct the service and update it again".to_owned(),
+            Some(refusal) => format!(
+                "correct the service and update it again, because it can't be rolled back: {refusal}"
+            ),
+            None => format!(
+                "correct the service and update it again, or roll it back with docker service \
+                 rollback {word}"
+            ),
         };
         let found = finding(Code::ServiceUpdatePaused, text);
         let mut tasks = state.tasks_of_service(&service.id);
-        match tasks.find_map(|task| rejected_value(state, task)) {
+        match tasks.find_map(|task| causes::rejected_value(state, task)) {
             Some((kind, name)) if status.versions_only => roll_back(found, kind, name),
             _ => found.fix(next).inspect(&["service", "ps", name]),
         }

@@ -1,0 +1,137 @@
+//! Explains why a task has no node, and how to fix that without putting its data at risk.
+
+use std::collections::BTreeSet;
+
+use waxseal_cluster::{
+    State,
+    objects::{Node, Service, Task, mount},
+    plan::{Obstacle, parse_constraints},
+    service_name, shell_word,
+};
+
+use crate::health::{Inputs, secrets::abridged};
+
+const MAX_NAMED_VALUES: usize = 5;
+
+/// Returns the reason and the fix. `status` is the scheduler's message.
+pub(super) fn explain(
+    inputs: &Inputs,
+    state: &State,
+    service: &Service,
+    obstacle: Obstacle<'_>,
+    status: &str,
+) -> (String, String) {
+    let name = shell_word(service_name(service));
+    let unavailable = |node: &Node, what: &str| {
+        let (label, id) = (state.node_label(node), &node.id);
+        (
+            format!("node {label} could run it, but is {what}"),
+            format!(
+                "when {label} is ready for tasks, run waxseal node update --availability active {id}"
+            ),
+        )
+    };
+    let quoted = |fix: &str| (status.to_owned(), fix.to_owned());
+    match obstacle {
+        Obstacle::Drained(node) => unavailable(node, "drained"),
+        Obstacle::Paused(node) => unavailable(node, "paused"),
+        Obstacle::Down(node) => {
+            let label = state.node_label(node);
+            (
+                format!("node {label} could run it, but is down"),
+                format!("bring {label} back"),
+            )
+        }
+        Obstacle::EngineOffline(node) => {
+            let label = state.node_label(node);
+            (
+                format!("node {label} could run it, but its Docker Engine isn't connected"),
+                format!("run waxseal status on {label} to see why"),
+            )
+        }
+        Obstacle::Constraints => constraints(state, service),
+        Obstacle::Predecessor => (
+            format!(
+                "{status}; the task that it replaces keeps running, because the order is start-first"
+            ),
+            format!(
+                "if you can accept a short interruption, run docker service update --update-order \
+                 stop-first {name}; otherwise, add a node that can run the task"
+            ),
+        ),
+        Obstacle::HostPort { port, holder } if holder.service_id == service.id => (
+            format!("only one of its tasks can publish host port {port} on each node"),
+            "reduce the number of replicas, or add a node that can run the task".to_owned(),
+        ),
+        Obstacle::HostPort { port, holder } => {
+            let other = if inputs.scope().sees::<Task>(state, holder) {
+                format!("service {}", holder.service_annotations().name)
+            } else {
+                "another service".to_owned()
+            };
+            (
+                format!("{other} already publishes host port {port}"),
+                "publish a different port, or add a node that can run the task".to_owned(),
+            )
+        }
+        Obstacle::Resources => quoted(
+            "check the service's --reserve-cpu and --reserve-memory, and lower them if they are more \
+             than it needs; otherwise, add a node that has enough resources",
+        ),
+        Obstacle::MaxReplicas => quoted(
+            "reduce the number of replicas, raise the service's --replicas-max-per-node, or add a node",
+        ),
+        Obstacle::Unsupported => {
+            quoted("correct the cause of that error, or add a node that can run the task")
+        }
+        Obstacle::Queued | Obstacle::Transition => {
+            quoted("check that the nodes are connected, and that their old tasks can stop")
+        }
+    }
+}
+
+/// Names the constraint that no node satisfies, and the values that the nodes have instead.
+fn constraints(state: &State, service: &Service) -> (String, String) {
+    let (spec, name) = (service.spec().task(), shell_word(service_name(service)));
+    let texts = &spec.placement().constraints;
+    let parsed = parse_constraints(texts).unwrap_or_default();
+    let unmet =
+        (texts.iter().zip(&parsed)).find(|(_, it)| !state.nodes().any(|node| it.matches(node)));
+    let (reason, wrong) = match unmet {
+        Some((text, constraint)) => {
+            let values = state.nodes().filter_map(|node| constraint.value_on(node));
+            let values: BTreeSet<_> = values.filter(|value| !value.is_empty()).collect();
+            let actual = match abridged(&Vec::from_iter(values), MAX_NAMED_VALUES) {
+                values if values.is_empty() => format!("no node has {}", constraint.key()),
+                values => format!("the nodes have: {values}"),
+            };
+            (
+                format!("no node satisfies the constraint {text} ({actual})"),
+                shell_word(text).to_string(),
+            )
+        }
+        None => (
+            format!(
+                "no node satisfies all of the constraints {}",
+                texts.join(", ")
+            ),
+            "OLD".to_owned(),
+        ),
+    };
+    let is_local = |kind| matches!(kind, mount::Type::Volume | mount::Type::Bind);
+    let caution = if spec
+        .container()
+        .mounts
+        .iter()
+        .any(|it| is_local(it.r#type()))
+    {
+        "; keep the service on the node that has its data, because volumes and bind mounts don't move"
+    } else {
+        ""
+    };
+    let fix = format!(
+        "if a constraint is wrong, run docker service update --constraint-rm {wrong} \
+         --constraint-add NEW {name}; otherwise, label or add a node so that it matches{caution}"
+    );
+    (reason, fix)
+}
