@@ -329,8 +329,9 @@ impl Test<'_> {
         let row = listed.lines().find(|row| row.contains("app_password"));
         let is_shown = row.is_some_and(|row| row.contains("corp") && row.contains("sealed"));
         ensure!(is_shown, listed);
-        warns(node, "secret_refresh_failing", true)?;
-        node.finds("secret_refresh_failing")?;
+        // Vault is sealed after every restart, so this isn't a warning yet.
+        let finding = node.finds("secret_refresh_failing")?;
+        ensure!(finding["severity"] == "notice", "{finding}");
         ensure!(source_metric("secrets")? == 2.0 && source_metric("failing_secrets")? == 2.0);
         ensure!(source_metric("last_success_timestamp_seconds")? >= success);
         ensure!(source_metric("last_error_timestamp_seconds")? >= success);
@@ -340,7 +341,7 @@ impl Test<'_> {
         self.deploy()?;
         ok(&node.docker, "service scale --detach app_reader=2")?;
         self.has_password("four")?;
-        // 3. The warning ends with the outage.
+        // 3. The finding ends with the outage.
         self.vault.unseal()?;
         self.refresh("--all")?;
         warns(node, "secret_refresh_failing", false)?;
