@@ -19,8 +19,8 @@ use crate::{
     status::AgentStatus,
     task_identity::{release_containers, tend_identities},
     tasks::{
+        native::worker::{NotRemoved, Worker},
         versions::deliver_versions,
-        worker::{NotRemoved, Worker},
     },
 };
 

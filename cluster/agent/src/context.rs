@@ -31,7 +31,7 @@ use crate::{
     status::AgentStatus,
     store::{IdentityStore, LocalCa},
     task_identity::TaskIdentities,
-    tasks::{containers::Containers, executor::Executor},
+    tasks::{containers::Containers, native::executor::Executor},
 };
 
 /// Connection timeout to use when there is another manager to try.

@@ -36,6 +36,6 @@ pub use session::node_description::{HostFacts, NodeSettings};
 pub use status::{AgentStatus, RejoinStatus, RenewalStatus, SessionStatus};
 pub use store::{IdentityStore, LocalCa, SelfIssuedChain};
 pub use task_identity::{IdentitySummary, TaskIdentities};
-pub use tasks::executor::{Execution, Executor, Found, TaskProcess};
 pub use tasks::generic_resources::{GenericResourceError, parse_generic_resources};
-pub use tasks::worker::NotRemoved;
+pub use tasks::native::executor::{Execution, Executor, Found, TaskProcess};
+pub use tasks::native::worker::NotRemoved;

@@ -11,6 +11,7 @@ mod backup;
 mod cluster;
 mod effect;
 mod engine;
+mod identity;
 mod network;
 mod node;
 mod payload;
@@ -23,6 +24,7 @@ mod service;
 mod takeover;
 mod task;
 mod trust;
+mod unlock;
 mod versions;
 
 pub use restored::{FirstManager, RestoredRoot};

@@ -6,7 +6,7 @@ use zeroize::Zeroizing;
 use crate::{
     State,
     objects::{GeneratedValue, Secret, generated_value::Format},
-    state::secrecy::sources::Retained,
+    state::sources::Retained,
 };
 
 /// How long the value of a removed generated secret is kept. `docker stack rm` removes secrets but

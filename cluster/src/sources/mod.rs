@@ -8,15 +8,12 @@
 //! This module has the rules. The managers do the fetching.
 
 mod acme;
-#[cfg(test)]
-mod acme_tests;
 mod generated;
 mod health;
 mod keys;
 #[cfg(test)]
 mod model;
 mod only_copy;
-mod orders;
 mod origin;
 mod reuse;
 mod revision;
@@ -25,11 +22,13 @@ mod supply;
 #[cfg(test)]
 mod tests;
 
-pub use acme::{CertificateRequest, Renewal};
+pub use acme::{
+    CertificateRequest, Renewal,
+    orders::{OrderDelay, OrderLimit, OrderPurpose},
+};
 pub use generated::{RETENTION_SECS, RetainedName};
 pub use health::{Reports, SourceHealth};
 pub use keys::login_issuer;
-pub use orders::{OrderDelay, OrderLimit, OrderPurpose};
 pub use origin::{GENERATE_DRIVER, take_origin};
 pub use source::{DEFAULT_REFRESH_SECS, PLUGIN_SOURCE_PREFIX};
 pub use supply::{Comparison, Fetch, Group, Member, RefreshOptions, StoredValue};

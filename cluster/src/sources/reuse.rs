@@ -6,7 +6,7 @@ use crate::{
     PayloadId, State,
     objects::{AcmeCertificate, Secret},
     secret_name,
-    state::{history::FIRST_VERSION, secrecy::sources::Retained},
+    state::{history::FIRST_VERSION, sources::Retained},
     versions::stack_of,
 };
 

@@ -20,6 +20,7 @@ pub(crate) mod lookup;
 pub(crate) mod meta;
 pub(crate) mod payload;
 pub(crate) mod secrecy;
+pub(crate) mod sources;
 pub(crate) mod store;
 pub(crate) mod versions;
 
@@ -48,10 +49,8 @@ use crate::{
         index::{Groups, Names, Users},
         last_use::LastUses,
         payload::StoredSecret,
-        secrecy::{
-            cipher::PayloadCipher,
-            sources::{OriginIndex, Retained, SourceTables},
-        },
+        secrecy::cipher::PayloadCipher,
+        sources::{OriginIndex, Retained, SourceTables},
         versions::EarlierVersions,
     },
     versions::LifetimeCache,

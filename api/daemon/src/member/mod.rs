@@ -1,6 +1,7 @@
 //! A cluster member, which consists of the node's agent and, on a manager node, its manager.
 
 mod addresses;
+mod certificate_store;
 mod file_keeper;
 pub(crate) mod local_manager;
 mod raft_join;

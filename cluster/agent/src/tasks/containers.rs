@@ -8,7 +8,7 @@ use waxseal_cluster::objects::{NodeDescription, Task};
 use waxseal_engine::{ContainerState, EngineCallError, EngineStatus, Gate};
 use waxseal_wire::{ManagerChannel, assignments::AssignedSet, swarmkit::SessionMessage};
 
-use crate::tasks::executor::Executor;
+use crate::tasks::native::executor::Executor;
 
 pub(crate) struct Containers {
     pub(crate) gate: Option<Arc<Gate>>,

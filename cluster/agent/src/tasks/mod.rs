@@ -1,12 +1,9 @@
 //! Runs the tasks that are assigned to this node, as host processes or as containers.
 
 pub(crate) mod containers;
-pub(crate) mod executor;
 pub(crate) mod generic_resources;
-pub(crate) mod launch;
+pub(crate) mod native;
 pub(crate) mod reads;
-mod task;
 mod templates;
 pub(crate) mod variables;
 pub(crate) mod versions;
-pub(crate) mod worker;

@@ -18,7 +18,7 @@ use waxseal_secrets::{
 use waxseal_wire::assignments::{AssignedSet, Payload};
 use zeroize::Zeroizing;
 
-use crate::tasks::launch::{NodeNames, SpecError};
+use crate::tasks::native::launch::{NodeNames, SpecError};
 
 pub(crate) struct Expander<'a> {
     task: &'a Task,

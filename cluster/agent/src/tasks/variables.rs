@@ -13,7 +13,7 @@ use waxseal_wire::assignments::AssignedSet;
 
 use crate::{
     context::AgentContext,
-    tasks::launch::{SpecError, updated_files},
+    tasks::native::launch::{SpecError, updated_files},
 };
 
 /// Call this before the gate gets the assignments.

@@ -28,8 +28,10 @@ use waxseal_wire::assignments::AssignedSet;
 use crate::{
     context::AgentContext,
     tasks::{
-        executor::TaskProcess,
-        launch::{SpecError, updated_files},
+        native::{
+            executor::TaskProcess,
+            launch::{SpecError, updated_files},
+        },
         reads::TaskReads,
     },
 };

@@ -19,17 +19,17 @@ use tonic::{Request, Response, Status};
 use waxseal_async_impl::async_impl;
 use waxseal_ca::{
     CertificateExpiry, Csr, IssuanceDecision, IssuanceRefusal, IssuanceView, IssuedNode,
-    JoinRequest, LiveTls, NodeProfile, NodeRecord, NodeTable, PublicKeyDigest, Role, Serial,
-    decide_issuance, rotation,
+    JoinRequest, LiveTls, NodeRecord, NodeTable, PublicKeyDigest, Role, Serial, decide_issuance,
+    rotation,
 };
 use waxseal_cluster::{
-    Record, Refusal, State,
+    Record, State,
     objects::{
         Annotations, Availability, Certificate, CreateNode, IssuanceState, IssuanceStatus,
         Membership, Node, NodeRole, NodeSpec, NodeState, NodeStatus, RequestCertificate,
-        RequestSource, StoreCertificate, command::Op,
+        RequestSource, command::Op,
     },
-    random_id, timestamp,
+    random_id,
     trust::admission::{Call, role_of},
     version_of,
 };
@@ -42,19 +42,19 @@ use waxseal_wire::{
     },
 };
 
-use signing::{SigningNodes, is_pending};
+use signing::SigningNodes;
 use status_calls::check_status_caller;
 
 use super::{
     external::ExternalError,
-    health::{Health, NotSigned},
-    issuer::{IssuedChain, Issuer, Signer},
+    health::Health,
+    issuer::{Issuer, Signer},
     withdraw,
 };
 use crate::{
     authorize,
     context::Core,
-    error::{IssuerError, ProposeError, propose_status},
+    error::{IssuerError, propose_status},
     late_requests,
     rate_limit::{RATE_LIMIT, RejectionLimiter, try_record_call},
 };
@@ -70,8 +70,6 @@ const HELD_MEMBER_CALLS: usize = rotation::MAX_WINDOW;
 const MAX_ISSUING: usize = 256;
 /// How long a request waits for a free slot. The number of waiting calls is limited per caller.
 const ISSUING_TIMEOUT: Duration = Duration::from_secs(2);
-/// Maximum number of signing attempts if the root keeps changing before the certificate is stored.
-const SIGN_ATTEMPTS: usize = 4;
 /// How long a status call is held open before the caller has to retry.
 pub(super) const STATUS_TIMEOUT: Duration = Duration::from_secs(4);
 
@@ -374,128 +372,6 @@ impl Ca {
             .await
             .map_err(|error| propose_status(&error))?;
         Ok(node_id)
-    }
-
-    /// Signs a node's recorded request if it is still pending.
-    pub(super) async fn sign_recorded(&self, node_id: &str, checked: Option<Csr>) {
-        // The request stays pending until the clock is corrected.
-        if self.core.leader_client.time().signing_blocked().is_some() {
-            return;
-        }
-        for _ in 0..SIGN_ATTEMPTS {
-            let issuer = self.current_issuer();
-            let request = self.core.read(|state| {
-                let node = state.node(node_id).filter(|node| is_pending(node))?;
-                Some((role_of(node.role()), node.certificate.clone()?))
-            });
-            let Some((role, request)) = request else {
-                return;
-            };
-            let stored = self
-                .sign_once(&issuer, node_id, role, request, checked.as_ref())
-                .await;
-            // If the root changed while signing, the certificate is discarded and signed again.
-            let overtaken = matches!(stored, Err(ProposeError::Refused(Refusal::Stale)))
-                && self.current_issuer().key != issuer.key;
-            if let Err(error) = stored {
-                // The command is rejected if the node was removed or sent a new request in the
-                // meantime. After other errors, the signing loop retries.
-                tracing::debug!(node = %node_id, %error, "failed to store certificate");
-            }
-            if !overtaken {
-                break;
-            }
-        }
-        self.wake(node_id);
-    }
-
-    async fn sign_once(
-        &self,
-        issuer: &Issuer,
-        node_id: &str,
-        role: Role,
-        request: Certificate,
-        checked: Option<&Csr>,
-    ) -> Result<(), ProposeError> {
-        let digest = request.public_key_digest.as_slice();
-        let checked = checked.filter(|csr| csr.public_key_digest().as_bytes() == digest);
-        let signed = self.signed(issuer, node_id, role, &request, checked).await;
-        let certificate = match signed {
-            Ok(issued) => Certificate {
-                issuer: issuer.key.as_bytes().to_vec(),
-                not_before: Some(timestamp(issued.identity.not_before)),
-                not_after: Some(timestamp(issued.identity.not_after)),
-                certificate: issued.pem.into_bytes(),
-                status: status(IssuanceState::Issued),
-                foreign_serial: issued.foreign_serial,
-                ..request
-            },
-            Err(NotSigned::Later) => return Ok(()),
-            Err(NotSigned::Failed(reason)) => {
-                tracing::error!(node = %node_id, %reason, "failed to sign certificate");
-                let err = reason;
-                let failed = IssuanceStatus {
-                    state: IssuanceState::Failed.into(),
-                    err,
-                };
-                Certificate {
-                    status: Some(failed),
-                    ..request
-                }
-            }
-        };
-        let store = StoreCertificate {
-            node_id: node_id.to_owned(),
-            certificate: Some(certificate),
-        };
-        let stored = self
-            .core
-            .propose_as("ca", Op::StoreCertificate(store))
-            .await;
-        stored.map(drop)
-    }
-
-    async fn signed(
-        &self,
-        issuer: &Issuer,
-        node_id: &str,
-        role: Role,
-        request: &Certificate,
-        checked: Option<&Csr>,
-    ) -> Result<IssuedChain, NotSigned> {
-        let failed = |error: &dyn std::error::Error| NotSigned::Failed(error.to_string());
-        let parsed;
-        let csr = match checked {
-            Some(csr) => csr,
-            None => {
-                parsed = Csr::parse(&request.csr).map_err(|error| failed(&error))?;
-                &parsed
-            }
-        };
-        let serial = Serial::from_bytes(&request.serial).map_err(|error| failed(&error))?;
-        let profile = NodeProfile {
-            cluster_id: issuer.cluster_id.clone(),
-            node_id: node_id.to_owned(),
-            role,
-            expiry: issuer.expiry,
-        };
-        let now = self.core.clock.now();
-        let issued = match &issuer.signer {
-            Signer::Unusable(_) => return Err(NotSigned::Later),
-            Signer::Local(authority) => {
-                let issued = authority.issue(&profile, csr, serial, now);
-                (issued.map_err(|error| failed(&error))?, Vec::new())
-            }
-            Signer::External(signer) => {
-                let issued = self
-                    .health
-                    .sign(&self.core, signer, &profile, &request.csr, csr)
-                    .await?;
-                let serial = issued.identity.serial.as_bytes().to_vec();
-                (issued, serial)
-            }
-        };
-        Ok(issuer.chain(issued.0, issued.1, now))
     }
 }
 

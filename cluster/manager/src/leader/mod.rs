@@ -8,8 +8,8 @@ mod changes;
 pub(crate) mod identities;
 mod initial_keys;
 mod lost_renewals;
-mod machines;
 mod networks;
+mod peer_unlock;
 mod reconcile;
 mod roles;
 pub(crate) mod rotation;
@@ -51,8 +51,8 @@ use crate::{
         changes::Components,
         identities::{Identities, IdentitiesService, IdentityRotation, ViewPublisher},
         initial_keys::InitialKeys,
-        machines::Machines,
         networks::Networks,
+        peer_unlock::Machines,
         reconcile::Reconciler,
         roles::Roles,
         rotation::Rotation,

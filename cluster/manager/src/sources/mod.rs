@@ -3,7 +3,7 @@
 //! `waxseal_cluster::sources` decides what a value changes. Nothing here holds a lock while it waits
 //! for a store, so a slow store delays only its own secrets.
 
-mod certificates;
+mod acme;
 mod clock;
 mod job;
 mod passes;

@@ -23,7 +23,7 @@ use waxseal_sources::FetchError;
 use waxseal_wire::waxseal::RefreshSecretsRequest;
 
 use super::{
-    certificates::Certificates,
+    acme::Certificates,
     clock::ClockGuard,
     job::{Job, Results, Settled, compare, prepare},
     schedule::{Ending, Schedule, Settings},

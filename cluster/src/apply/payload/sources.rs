@@ -14,7 +14,7 @@ use crate::{
     state::{
         history::FIRST_VERSION,
         meta::{Stamp, check_version},
-        secrecy::sources::Retained,
+        sources::Retained,
         versions::DIGEST_SLOT,
     },
     versions::{STACK_LABEL, Supplied},

@@ -27,9 +27,9 @@ use crate::{
         payload::StoredSecret,
         secrecy::{
             cipher::PayloadCipher,
-            sources::SourceTables,
             wiped::{Wiped, wipe},
         },
+        sources::SourceTables,
         versions::{EarlierVersions, SealedData},
     },
 };

@@ -2,5 +2,4 @@
 
 pub(crate) mod cipher;
 pub(crate) mod redact;
-pub(crate) mod sources;
 pub(crate) mod wiped;

@@ -3,7 +3,7 @@
 use proptest::prelude::*;
 use zeroize::Zeroizing;
 
-use super::{
+use crate::sources::{
     tests::{cluster, create, generated, parse, reloaded, remove, versions},
     *,
 };

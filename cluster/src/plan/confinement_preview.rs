@@ -23,7 +23,7 @@ use crate::{
         tasks::is_wanted,
     },
     plan::{is_current, unplaceable},
-    state::{access::AccessTables, secrecy::sources::SourceTables},
+    state::{access::AccessTables, sources::SourceTables},
 };
 
 /// What a command would change.

@@ -19,7 +19,7 @@ use waxseal_wire::assignments::AssignedSet;
 
 use crate::{
     context::AgentContext,
-    tasks::{
+    tasks::native::{
         executor::{Execution, Found},
         launch::{SpecError, build_task_launch},
     },

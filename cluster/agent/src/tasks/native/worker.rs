@@ -14,7 +14,7 @@ use waxseal_wire::assignments::AssignedSet;
 
 use crate::{
     context::AgentContext,
-    tasks::{
+    tasks::native::{
         executor::Found,
         task::{TaskDriver, TaskIntent},
     },

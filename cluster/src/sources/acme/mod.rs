@@ -1,12 +1,16 @@
 //! The rules for secrets that come from an ACME CA: their names, their placeholder, and when they
 //! need a new certificate. `orders` decides when the CA may be asked for one.
 
+pub(super) mod orders;
+#[cfg(test)]
+mod tests;
+
 use std::{net::IpAddr, ops::Range};
 
 use sha2::{Digest, Sha256};
 use waxseal_ca::{canonical_host, import::Lifetime};
 
-use super::OrderPurpose;
+use self::orders::OrderPurpose;
 use crate::{
     PayloadId, Refusal, State,
     objects::{

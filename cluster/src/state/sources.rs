@@ -9,7 +9,7 @@ use std::{
 use prost_types::Timestamp;
 use zeroize::Zeroize;
 
-use super::{cipher::PayloadCipher, wiped::wipe};
+use super::secrecy::{cipher::PayloadCipher, wiped::wipe};
 use crate::{
     objects::{
         AcmeAccount, AcmeCertificate, CertificateOrder, RetainedValue, SealingKey, Secret,

@@ -1,0 +1,6 @@
+//! Runs native tasks, which are host processes without a container.
+
+pub(crate) mod executor;
+pub(crate) mod launch;
+mod task;
+pub(crate) mod worker;
