@@ -5,32 +5,41 @@
 //! managers add the time, IDs, serial numbers, and random bytes to a [`Command`](objects::Command)
 //! before it's replicated.
 //!
-//! The modules form layers, and each imports only from earlier ones: `objects`, then `state`, then
-//! the rules (`access`, `audit`, `identity`, `networks`, `sources`, `trust`, `versions`, and
-//! `variables`), then `plan`, `validate`, and `apply`.
+//! Each group of modules below depends only on itself and the groups before it.
 
-pub mod access;
-mod apply;
-pub mod audit;
+// The objects, and helpers.
 mod backoff;
+#[expect(missing_docs, reason = "the fields are documented in proto/")]
+#[allow(clippy::all, reason = "generated code")]
+pub mod objects;
+mod problem;
+mod refusal;
+
+// The state.
+mod state;
+
+// The rules.
+pub mod access;
+pub mod audit;
 pub mod backup;
 pub mod events;
 pub mod identity;
 pub mod networks;
-#[expect(missing_docs, reason = "the fields are documented in proto/")]
-#[allow(clippy::all, reason = "generated code")]
-pub mod objects;
-pub mod plan;
-mod problem;
-mod refusal;
 pub mod sources;
-mod state;
-#[cfg(test)]
-mod testing;
 pub mod trust;
-mod validate;
 pub mod variables;
 pub mod versions;
+
+// The plans.
+pub mod plan;
+
+// The checks of specs.
+mod validate;
+
+// The commands.
+mod apply;
+#[cfg(test)]
+mod testing;
 
 pub use apply::{
     FirstManager, MAX_LIVE_CERTIFICATES, RestoredRoot, Successor, UNASKED_RENEWAL_SECS,

@@ -10,6 +10,7 @@ mod endurance;
 mod engines;
 mod identity;
 mod installed;
+mod layers;
 mod lifecycle;
 mod managers;
 mod manual;

@@ -4,7 +4,7 @@
 //! locked, or error) and its membership files. On a cluster member, it also runs the agent and, on
 //! a manager node, the manager. It backs the Engine API's [`Cluster`](waxseal_api::Cluster).
 //!
-//! Each group of modules below depends only on the groups before it.
+//! Each group of modules below depends only on itself and the groups before it.
 
 // The host's files and sockets, and the sources of the unlock key.
 mod files;

@@ -6,7 +6,7 @@
 //! Large public operations return boxed futures. The body of an `async fn` is compiled again in
 //! every crate that awaits it, along with all the Raft and tonic code that it calls.
 //!
-//! Each module below depends only on the modules before it.
+//! Each group of modules below depends only on itself and the groups before it.
 
 // Types and helpers.
 mod audit_store;

@@ -15,7 +15,7 @@ mod names;
 mod policy;
 mod visibility;
 
-pub use confinement::{EFFECTIVE_LABEL, GrantKind, LocalRegistries, Preview, Review, Violation};
+pub use confinement::{EFFECTIVE_LABEL, GrantKind, LocalRegistries, Review, Violation};
 pub use grant::Grant;
 pub use names::{check_role, check_stack_name, owner_of, parse_role, role_name};
 pub use visibility::{Owned, Scope};

@@ -40,6 +40,26 @@ const ENGINE_JOIN_TIME: Duration = Duration::seconds(30);
 /// The status message of a node whose engine is lost.
 const ENGINE_LOST: &str = "the node's Docker Engine is not responding";
 
+/// The leader's view of a Raft group member.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct MemberView {
+    /// Raft ID, which is never reused.
+    pub raft_id: u64,
+    /// ID of the member's node.
+    pub node_id: String,
+    /// Address as `host:port`.
+    pub addr: String,
+    /// True for a voter, false for a learner.
+    pub voter: bool,
+    /// True for the leader.
+    pub leader: bool,
+    /// True if the member has recently responded to the leader, or is the leader.
+    pub reachable: bool,
+    /// False if the member's disk is full or failing, its log was deleted, or it didn't confirm
+    /// that it has the latest entries.
+    pub writable: bool,
+}
+
 /// Returns the state and message that clients see. A node whose engine is lost isn't shown as down,
 /// because it still runs native tasks, and Docker's CLI ignores the tasks of nodes that are down.
 pub fn shown_state(node: &Node) -> (NodeState, &str) {

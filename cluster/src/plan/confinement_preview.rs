@@ -8,13 +8,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use time::OffsetDateTime;
 
-use super::{
-    GrantKind,
-    overrides::limits_of,
-    request::{constraints_of, settings},
-};
+use super::{is_current, unplaceable};
 use crate::{
-    State, counted,
+    State,
+    access::{
+        GrantKind,
+        confinement::{constraints_of, limits_of, settings},
+    },
+    counted,
     objects::{
         Config, Confinement, Mount, Role, Secret, SecretOrigin, SecretSource, Service, ServiceSpec,
         SourceGrant, Task, UsePolicy, mount,
@@ -22,7 +23,6 @@ use crate::{
         references::is_final,
         tasks::is_wanted,
     },
-    plan::{is_current, unplaceable},
     state::{access::AccessTables, sources::SourceTables},
 };
 

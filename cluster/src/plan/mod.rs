@@ -19,6 +19,7 @@
 //! ([`MAX_CHANGES`]). Once those are applied, later runs return the rest, until nothing is left.
 
 mod changes;
+mod confinement_preview;
 mod fencing;
 #[cfg(test)]
 mod identity_tests;
@@ -41,7 +42,9 @@ mod times;
 mod variable_tests;
 mod versions;
 
+pub use crate::objects::nodes::MemberView;
 pub use changes::{MAX_CHANGES, MAX_TASK_BYTES};
+pub use confinement_preview::Preview;
 pub use fencing::{FENCE_INTERVAL, Fence, FenceOrders};
 pub use images::{ImageLookup, ServiceImage};
 pub use networks::{
@@ -56,8 +59,7 @@ pub use orchestrator::{MAX_REPLICAS, Planned, orchestrate, rollback_blocker};
 pub use outcome::{Outcome, outcome, task_error, was_interrupted};
 pub use outgoing::{OutgoingFault, check_outgoing_networks, check_outgoing_task};
 pub use roles::{
-    MemberView, RoleStep, RolesPlan, is_being_demoted, joins, keeps_quorum, plan_roles,
-    request_role,
+    RoleStep, RolesPlan, is_being_demoted, joins, keeps_quorum, plan_roles, request_role,
 };
 pub use rotation::{rotation_view, unprepared_nodes};
 pub use scheduler::{

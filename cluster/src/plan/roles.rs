@@ -20,30 +20,10 @@ use crate::{
         Cluster, ManagerStatus, Node, NodeObservation, NodeRole, ObserveNodes, Reachability,
         UpdateCluster, UpdateNode,
         command::Op,
-        nodes::{desired_role, has_quorum, is_manager},
+        nodes::{MemberView, desired_role, has_quorum, is_manager},
     },
     state::feature_level::reported_feature_level,
 };
-
-/// The leader's view of a Raft group member.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct MemberView {
-    /// Raft ID, which is never reused.
-    pub raft_id: u64,
-    /// ID of the member's node.
-    pub node_id: String,
-    /// Address as `host:port`.
-    pub addr: String,
-    /// True for a voter, false for a learner.
-    pub voter: bool,
-    /// True for the leader.
-    pub leader: bool,
-    /// True if the member has recently responded to the leader, or is the leader.
-    pub reachable: bool,
-    /// False if the member's disk is full or failing, its log was deleted, or it didn't confirm
-    /// that it has the latest entries.
-    pub writable: bool,
-}
 
 /// One step of a [`RolesPlan`]. Steps are safe to repeat.
 #[derive(Clone, Debug, PartialEq)]

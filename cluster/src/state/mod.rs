@@ -16,8 +16,10 @@ pub(crate) mod history;
 pub(crate) mod identity;
 pub(crate) mod index;
 pub(crate) mod last_use;
+mod lifetimes;
 pub(crate) mod lookup;
 pub(crate) mod meta;
+mod native_limit;
 pub(crate) mod payload;
 pub(crate) mod secrecy;
 pub(crate) mod sources;
@@ -48,12 +50,12 @@ use crate::{
         identity::IdentityTables,
         index::{Groups, Names, Users},
         last_use::LastUses,
+        lifetimes::LifetimeCache,
         payload::StoredSecret,
         secrecy::cipher::PayloadCipher,
         sources::{OriginIndex, Retained, SourceTables},
         versions::EarlierVersions,
     },
-    versions::LifetimeCache,
 };
 
 /// The replicated state of a cluster.

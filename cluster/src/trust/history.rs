@@ -15,9 +15,8 @@ use crate::{
     REVOCATION_LEVEL, Record, SigningCa, State, TRUST_LEVEL,
     objects::{
         Cluster, ExtendTrustHistory, ManagerKey, Node, NodeRole, PastIssuer, SignedTrust,
-        TrustHistory, TrustLink, TrustSummary, TrustedManager,
+        TrustHistory, TrustLink, TrustSummary, TrustedManager, nodes::MemberView,
     },
-    plan::MemberView,
     serial_of,
 };
 

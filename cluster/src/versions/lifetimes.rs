@@ -3,11 +3,6 @@
 //! They aren't stored. Each manager reads them on first use, and remembers them so that a metrics
 //! request doesn't decrypt every secret.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Mutex, MutexGuard, PoisonError},
-};
-
 use waxseal_ca::import::Lifetime;
 use waxseal_secrets::Kind;
 
@@ -16,29 +11,6 @@ use crate::PayloadId;
 
 /// No PEM certificate is this short, so most passwords are neither decrypted nor remembered.
 const MIN_CERTIFICATE_BYTES: usize = 256;
-
-/// By object ID and version.
-type Results = BTreeMap<String, Vec<(u64, Option<Lifetime>)>>;
-
-/// The versions that have been read. A copy of the state starts with an empty cache.
-#[derive(Default)]
-pub(crate) struct LifetimeCache(Mutex<Results>);
-
-impl LifetimeCache {
-    pub(crate) fn forget(&self, id: &str) {
-        self.lock().remove(id);
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Results> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-impl Clone for LifetimeCache {
-    fn clone(&self) -> LifetimeCache {
-        LifetimeCache::default()
-    }
-}
 
 impl Versions<'_> {
     /// Returns the validity period of the certificate in one version of a secret or config. See

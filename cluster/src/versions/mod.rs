@@ -43,7 +43,6 @@ mod unsaved_tests;
 pub use crate::state::history::present_version;
 pub use gap::OverwriteBlocker;
 pub(crate) use gap::can_change;
-pub(crate) use lifetimes::LifetimeCache;
 pub use node::FileWork;
 pub(crate) use orders::has_unverified_files;
 pub use orders::{

@@ -10,8 +10,9 @@ use waxseal_api_types::stacks::{
 };
 use waxseal_cluster::{
     State as ClusterState,
-    access::{Preview, Review, Scope},
+    access::{Review, Scope},
     objects::{ConfineStack, Confinement, ReleaseStack, StackGrant, command::Op},
+    plan::Preview,
 };
 
 use crate::{

@@ -15,7 +15,6 @@ mod grants;
 mod image;
 mod network;
 mod overrides;
-mod preview;
 mod request;
 mod review;
 mod service;
@@ -30,8 +29,9 @@ pub use check::Violation;
 pub(super) use check::{Allow, Check};
 pub(super) use grants::quoted;
 pub use image::LocalRegistries;
-pub use preview::Preview;
+pub(crate) use overrides::limits_of;
 pub use request::EFFECTIVE_LABEL;
+pub(crate) use request::{constraints_of, settings};
 pub use review::Review;
 
 pub use crate::objects::stack_grant::Kind as GrantKind;

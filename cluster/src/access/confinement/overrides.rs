@@ -94,7 +94,7 @@ fn fill_in_limits(stack: &Confinement, spec: &mut TaskSpec) {
 }
 
 /// Returns a task's CPU, memory, and process limits. A value of 0 or less means no limit.
-pub(super) fn limits_of(spec: &TaskSpec) -> [i64; 3] {
+pub(crate) fn limits_of(spec: &TaskSpec) -> [i64; 3] {
     let (limits, pids) = (spec.resources().limits(), spec.container().pids_limit);
     [limits.nano_cpus, limits.memory_bytes, pids]
 }

@@ -240,13 +240,13 @@ fn undo_overrides(task: &mut TaskSpec, shown: &TaskSpec, asked: &TaskSpec) {
     }
 }
 
-pub(super) fn constraints_of(task: &TaskSpec) -> &[String] {
+pub(crate) fn constraints_of(task: &TaskSpec) -> &[String] {
     &task.placement().constraints
 }
 
 /// Describes a task's settings that confinement can override, except for its aliases. The state
 /// stores these texts in [`SpecRequest::ambiguous`], so changing them needs a new feature level.
-pub(super) fn settings(task: &TaskSpec) -> BTreeSet<String> {
+pub(crate) fn settings(task: &TaskSpec) -> BTreeSet<String> {
     let constraints = constraints_of(task).iter();
     let mut all: BTreeSet<_> = constraints
         .map(|constraint| format!("constraint {constraint}"))

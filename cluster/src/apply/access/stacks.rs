@@ -7,13 +7,14 @@ use waxseal_secrets::Kind;
 
 use crate::{
     ACCESS_LEVEL, Change, PayloadId, Refusal, State,
-    access::{GrantKind, Preview, Review, check_stack_name, confinement::Rules, owner_of},
+    access::{GrantKind, Review, check_stack_name, confinement::Rules, owner_of},
     apply::effect::Effect,
     objects::{
         Config, ConfineStack, Confinement, Meta, ReleaseStack, Secret, Service, SetUsePolicy,
         StackGrant, UsePolicy,
         names::{name_of, secret_name},
     },
+    plan::Preview,
     plan::parse_constraints,
     state::{
         feature_level::REQUESTS_LEVEL,

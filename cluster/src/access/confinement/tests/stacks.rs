@@ -154,7 +154,7 @@ fn a_review_lists_the_commands_that_an_existing_stack_needs() {
     assert!(preview.consequences.iter().any(|item| item == closed));
     let before = state.clone();
     follow(&mut state, &commands.join(" && ")).unwrap();
-    let actual = crate::access::Preview::new(&before, &state, "shop", NOW);
+    let actual = crate::plan::Preview::new(&before, &state, "shop", NOW);
     assert_eq!(preview.consequences, actual.consequences);
 }
 

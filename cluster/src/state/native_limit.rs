@@ -1,0 +1,30 @@
+//! Combines the cluster's limit on native tasks with each node's own setting.
+
+use super::{
+    State,
+    feature_level::{REVOCATION_LEVEL, reported_feature_level},
+};
+use crate::objects::{NativePolicy, Node};
+
+impl NativePolicy {
+    /// Returns the policy that applies to a node under the cluster's limit.
+    pub(crate) fn for_node(node: &Node, limit: NativePolicy) -> NativePolicy {
+        let own = Self::reported_by(node);
+        let policy = own.limited_to(limit);
+        // Only the node can tell whether a name is root, and an older node ignores the limit.
+        let is_enforced = policy == own || reported_feature_level(node) >= Some(REVOCATION_LEVEL);
+        if is_enforced { policy } else { Self::Off }
+    }
+}
+
+impl State {
+    /// Returns the cluster-wide limit on native tasks.
+    pub fn native_limit(&self) -> NativePolicy {
+        (self.cluster()).map_or(NativePolicy::Any, |cluster| cluster.native_limit())
+    }
+
+    /// Returns the policy that applies to a node, given its own setting and the cluster's limit.
+    pub fn native_policy(&self, node: &Node) -> NativePolicy {
+        NativePolicy::for_node(node, self.native_limit())
+    }
+}
