@@ -766,7 +766,7 @@ pub struct UsePolicy {
 pub struct VersionHistory {
     /// The current version, whose data is in the spec.
     #[prost(uint64, tag = "1")]
-    pub present: u64,
+    pub current: u64,
     /// The highest version number assigned so far.
     #[prost(uint64, tag = "2")]
     pub last: u64,
@@ -2838,7 +2838,7 @@ pub struct Cluster {
     /// is set, the key in root_ca belongs to the intermediate. Certificates from any other CA below
     /// the root are rejected.
     #[prost(bytes = "vec", tag = "131")]
-    pub signing_way: ::prost::alloc::vec::Vec<u8>,
+    pub issuer_chain: ::prost::alloc::vec::Vec<u8>,
     /// At most 16 issuers that signed certificates, plus 64 from aborted rotations.
     #[prost(message, repeated, tag = "150")]
     pub past_issuers: ::prost::alloc::vec::Vec<PastIssuer>,

@@ -8,11 +8,11 @@ use std::collections::BTreeMap;
 use time::OffsetDateTime;
 
 use crate::{
+    current_version,
     objects::{
         Availability, Node, NodeRole, NodeState, Reachability, Service, VersionHistory, names,
         nodes::node_state, service_spec::Mode, update_status,
     },
-    present_version,
     state::change::{Change, ChangeRecord},
 };
 
@@ -127,7 +127,7 @@ fn compare_versions(
     old: &Option<Box<VersionHistory>>,
     new: &Option<Box<VersionHistory>>,
 ) {
-    let [old, new] = [old, new].map(|history| present_version(history.as_deref()));
+    let [old, new] = [old, new].map(|history| current_version(history.as_deref()));
     add_if_changed(attributes, "version", old, new);
 }
 

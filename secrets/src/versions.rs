@@ -13,13 +13,13 @@ pub const MAX_VERSIONS: usize = 100;
 /// that tasks still use are never dropped.
 pub fn surplus_versions(
     numbers: &BTreeSet<u64>,
-    present: u64,
+    current: u64,
     in_use: &BTreeSet<u64>,
     keep: usize,
 ) -> Vec<u64> {
     let older = numbers.iter().rev().skip(keep).copied();
     older
-        .filter(|number| *number != present && !in_use.contains(number))
+        .filter(|number| *number != current && !in_use.contains(number))
         .collect()
 }
 
@@ -27,8 +27,8 @@ pub fn surplus_versions(
 mod tests {
     use super::*;
 
-    fn surplus(numbers: std::ops::RangeInclusive<u64>, present: u64, keep: usize) -> Vec<u64> {
-        surplus_versions(&numbers.collect(), present, &BTreeSet::from([2]), keep)
+    fn surplus(numbers: std::ops::RangeInclusive<u64>, current: u64, keep: usize) -> Vec<u64> {
+        surplus_versions(&numbers.collect(), current, &BTreeSet::from([2]), keep)
     }
 
     #[test]

@@ -193,7 +193,7 @@ impl LocalNode {
 #[derive(Clone, Debug, Default)]
 pub struct UnlockMethodInfo {
     /// The method name: `key file`, `command`, `shares`, or `managers`.
-    pub way: &'static str,
+    pub method: &'static str,
     /// The source of the key, such as `the key in /FILE`.
     pub from: String,
     /// A description of which threats the method does and doesn't protect against.
@@ -204,7 +204,7 @@ pub struct UnlockMethodInfo {
 
 impl UnlockMethodInfo {
     pub(crate) fn is_peers(&self) -> bool {
-        self.way == "managers"
+        self.method == "managers"
     }
 }
 
@@ -214,7 +214,7 @@ pub struct Unlocked {
     /// The time of the unlock.
     pub at: OffsetDateTime,
     /// The method: `operator`, `key file`, `command`, `shares`, or `managers`.
-    pub way: String,
+    pub method: String,
     /// The source of the key.
     pub from: String,
 }

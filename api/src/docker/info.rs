@@ -201,8 +201,8 @@ pub(crate) async fn info(
     let swarm = swarm_info(&local, view.as_ref(), now);
     let mut warnings = vec![SOCKET_WARNING.to_owned()];
     warnings.extend((local.warnings.iter()).map(|warning| format!("WARNING: {}", warning.text())));
-    warnings.extend(local.unlock_methods.iter().map(|way| {
-        let (from, protection) = (&way.from, way.protection);
+    warnings.extend(local.unlock_methods.iter().map(|method| {
+        let (from, protection) = (&method.from, method.protection);
         format!("WARNING: this manager can also be unlocked with {from}: {protection}")
     }));
     warnings.extend(swarm.warnings.iter().map(|&text| text.to_owned()));

@@ -145,8 +145,8 @@ async fn update(
             ..UpdateNode::default()
         })
     };
-    let present = |state: &ClusterState, read| state.node_version_to_replace(&node.id, read);
-    api.replace_spec(actor, read, present, op).await?;
+    let current = |state: &ClusterState, read| state.node_version_to_replace(&node.id, read);
+    api.replace_spec(actor, read, current, op).await?;
     if is_promotion {
         api.node
             .wait_until_unlockable(Some(node.id.clone()))

@@ -87,7 +87,7 @@ impl<'a> Versioned<'a> {
         let mut versions = history.versions.iter();
         let last = versions
             .find(|version| version.number == history.requested())
-            .filter(|version| version.number != history.present && version.is_rejected())?;
+            .filter(|version| version.number != history.current && version.is_rejected())?;
         let has_origin = state
             .secret(self.id)
             .is_some_and(|secret| secret.origin.is_some());
@@ -135,12 +135,12 @@ impl<'a> Versioned<'a> {
             let change = changes.find(|change| change.object_id == self.id);
             let changed_at = change.and_then(|change| date_time(change.at.as_ref()?));
             changed_at.is_some_and(|at| inputs.now - at >= READ_TIMEOUT)
-                && held_version(task, self.id) == self.history.present
+                && held_version(task, self.id) == self.history.current
                 && state.versions().read_state(task, self.id) == ReadState::Unread
         };
         let tasks = self.tasks.iter().filter(is_overdue);
         let names: BTreeSet<_> = tasks.map(|task| task_name(task)).collect();
-        let (kind, name, version) = (self.kind, self.name, self.history.present);
+        let (kind, name, version) = (self.kind, self.name, self.history.current);
         (!names.is_empty()).then(|| {
             let names = abridged(&Vec::from_iter(names), MAX_NAMED);
             let text = format!("version {version} of {kind} {name} is still unread by {names}");
@@ -155,7 +155,7 @@ impl<'a> Versioned<'a> {
         };
         let (mut blocked, mut pending, mut pinned) = (0, 0, 0);
         let outdated = self.tasks.iter();
-        for task in outdated.filter(|task| held_version(task, self.id) != self.history.present) {
+        for task in outdated.filter(|task| held_version(task, self.id) != self.history.current) {
             match delivery_state(state, task, PayloadId::new(self.kind, self.id)) {
                 Unable | Paused | UpdatePaused | NodePaused => blocked += 1,
                 InPlace if order_problem(task).is_some() => blocked += 1,
@@ -164,7 +164,7 @@ impl<'a> Versioned<'a> {
                 _ => {}
             }
         }
-        let (kind, name, version) = (self.kind, self.name, self.history.present);
+        let (kind, name, version) = (self.kind, self.name, self.history.current);
         let of = |count: usize| {
             format!(
                 "version {version} of {kind} {name} hasn't reached {}",

@@ -187,18 +187,18 @@ impl Api {
     }
 
     /// Replaces the spec of an object that the client read at version `read`, unless the spec has
-    /// changed since. `present` returns the object's current version if the spec is unchanged, and
+    /// changed since. `current` returns the object's current version if the spec is unchanged, and
     /// `op` builds the command for that version.
     pub(crate) async fn replace_spec(
         &self,
         actor: Actor,
         read: u64,
-        present: impl Fn(&State, u64) -> Option<u64> + Sync,
+        current: impl Fn(&State, u64) -> Option<u64> + Sync,
         op: impl Fn(u64) -> Op,
     ) -> Result<(), ApiError> {
         let replacing = async {
             for _ in 0..REPLACE_ATTEMPTS {
-                let version = self.store.read(|state| present(state, read)).await?;
+                let version = self.store.read(|state| current(state, read)).await?;
                 // The spec changed. Propose anyway, so that the state machine reports the error.
                 let Some(version) = version else { break };
                 match self.propose_metered(actor.clone(), op(version)).await {

@@ -57,7 +57,7 @@ impl<'a> PayloadView<'a> {
     pub(crate) fn json(&self) -> PayloadJson<'a> {
         let mut labels = Cow::Borrowed(&self.annotations.labels);
         if let Some(history) = self.history {
-            let version = history.present.to_string();
+            let version = history.current.to_string();
             labels.to_mut().insert(VERSION_LABEL.to_owned(), version);
         }
         PayloadJson {

@@ -381,14 +381,14 @@ async fn update(
         .read(move |state| plan_update(state, &scope, &id, change, now))
         .await??;
     let service = update.service_id.clone();
-    let present = move |state: &State, read| state.service_version_to_replace(&service, read);
+    let current = move |state: &State, read| state.service_version_to_replace(&service, read);
     let op = |expected_version| {
         Op::UpdateService(UpdateService {
             expected_version,
             ..update.clone()
         })
     };
-    api.replace_spec(actor, read, present, op).await?;
+    api.replace_spec(actor, read, current, op).await?;
     warnings.extend(unpinned);
     respond::ok(&warning_list(warnings))
 }

@@ -4,7 +4,7 @@ use axum::{extract::State, response::Response};
 use http::StatusCode;
 use waxseal_api_types::managers::NativeTasks;
 use waxseal_cluster::{
-    REVOCATION_LEVEL,
+    RELEASE_0_4_LEVEL,
     objects::{NativePolicy, SetNativeLimit, command::Op},
 };
 
@@ -48,7 +48,7 @@ async fn update(
     })?;
     // An older leader wouldn't know this command.
     let what = "a cluster-wide limit on native tasks";
-    let checked = api.read(|state| state.require_level(REVOCATION_LEVEL, what));
+    let checked = api.read(|state| state.require_level(RELEASE_0_4_LEVEL, what));
     checked.await?.map_err(ApiError::from)?;
     let limit = policy.into();
     let op = Op::SetNativeLimit(SetNativeLimit { limit });

@@ -118,11 +118,11 @@ async fn status(State(api): State<ApiState>) -> Result<Response, Problem> {
     if group.is_some() {
         (api.store).with_applied_state(0, &mut |state| add_hostnames(&mut managers, state));
     }
-    let unlock_methods = local.unlock_methods.into_iter().map(|way| UnlockMethod {
-        works: way.problem.is_none() && (!way.is_peers() || findings.peers_would_unlock),
-        way: way.way.to_owned(),
-        from: way.from,
-        protection: way.protection.to_owned(),
+    let unlock_methods = local.unlock_methods.into_iter().map(|method| UnlockMethod {
+        works: method.problem.is_none() && (!method.is_peers() || findings.peers_would_unlock),
+        way: method.method.to_owned(),
+        from: method.from,
+        protection: method.protection.to_owned(),
     });
     Ok(respond::ok(&NodeStatus {
         version: VERSION.to_owned(),
@@ -236,7 +236,7 @@ mod tests {
     #[tokio::test]
     async fn a_manager_that_may_unlock_automatically_asks_for_patience_first() {
         let cluster = FakeCluster::inactive();
-        for (way, problem, managers, unlocking) in [
+        for (method, problem, managers, unlocking) in [
             ("managers", Some("there is no leader"), 3, true),
             ("managers", Some("there is no leader"), 2, false),
             ("command", None, 3, true),
@@ -246,7 +246,7 @@ mod tests {
                 local.state = LocalNodeState::Locked;
                 local.situation = Some(crate::health::Situation::LockedManager { managers });
                 local.unlock_methods = vec![crate::cluster::UnlockMethodInfo {
-                    way,
+                    method,
                     problem: problem.map(str::to_owned),
                     ..Default::default()
                 }];

@@ -96,7 +96,7 @@ pub(crate) fn routes() -> Routes {
 async fn unlocks(State(api): State<ApiState>) -> Result<Response, Problem> {
     let entries = api.node.unlocks().into_iter().map(|entry| Unlocked {
         at: time_text(entry.at),
-        way: entry.way,
+        way: entry.method,
         from: entry.from,
     });
     Ok(respond::ok(&entries.collect::<Vec<_>>())?)

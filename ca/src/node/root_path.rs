@@ -85,13 +85,13 @@ pub enum RootPathError {
     Elsewhere,
 }
 
-/// Follows `steps` from the trusted roots in `held` to the root in `present`, and returns that
+/// Follows `steps` from the trusted roots in `held` to the root in `current`, and returns that
 /// root.
 ///
 /// Each step is a DER CA certificate that is valid at `now`, carries a root's subject and key, and
 /// is signed by the previous root with an algorithm allowed for roots. The first step must be
 /// signed by a held root that is valid at `now`. The last step must match the only root in
-/// `present`, which is validated like any trust bundle. If there are no steps, `present` must equal
+/// `current`, which is validated like any trust bundle. If there are no steps, `current` must equal
 /// `held`.
 ///
 /// `rules` restricts the issuers under the held roots. The first step must satisfy all of the
@@ -103,7 +103,7 @@ pub enum RootPathError {
 pub fn follow_root_path(
     held: &TrustBundle,
     steps: &[Vec<u8>],
-    present: &[u8],
+    current: &[u8],
     rules: &IssuerRules,
     now: OffsetDateTime,
 ) -> Result<TrustBundle, RootPathError> {
@@ -111,15 +111,15 @@ pub fn follow_root_path(
     if steps.len() > MAX_PATH_STEPS || steps.iter().any(|step| step.len() > MAX_STEP_BYTES) {
         return Err(RootPathError::TooLong);
     }
-    let present = TrustBundle::from_pem(present, now).map_err(RootPathError::Present)?;
+    let current = TrustBundle::from_pem(current, now).map_err(RootPathError::Present)?;
     if steps.is_empty() {
-        return if present.digest() == held.digest() {
-            Ok(present)
+        return if current.digest() == held.digest() {
+            Ok(current)
         } else {
             Err(RootPathError::Elsewhere)
         };
     }
-    if present.only_root().is_none() {
+    if current.only_root().is_none() {
         return Err(RootPathError::SeveralRoots);
     }
     // 2. Verify each step against the previous root only.
@@ -133,8 +133,8 @@ pub fn follow_root_path(
         from = vec![next];
     }
     // 3. The last cross-signed certificate must match the current, self-signed root.
-    if from.first() == Some(present.issuer_info()) {
-        Ok(present)
+    if from.first() == Some(current.issuer_info()) {
+        Ok(current)
     } else {
         Err(RootPathError::Elsewhere)
     }
@@ -217,17 +217,17 @@ pub enum NoRootPath {
 }
 
 /// Returns the DER steps from the root with the digest `held` to the current root. `former` lists
-/// the roots before `present` in the order that they were replaced.
+/// the roots before `current` in the order that they were replaced.
 ///
 /// # Errors
 /// See [`NoRootPath`].
 pub fn root_path(
     held: &[u8],
     former: &[FormerRoot<'_>],
-    present: &[u8],
+    current: &[u8],
 ) -> Result<Vec<Vec<u8>>, NoRootPath> {
     let digest = |pem: &[u8]| *crate::BundleDigest::of(pem).as_bytes();
-    if digest(present) == held {
+    if digest(current) == held {
         return Ok(Vec::new());
     }
     // A root may have been used more than once, so start from its most recent use.
@@ -271,10 +271,10 @@ mod tests {
     fn follow(
         held: &RootAuthority,
         steps: &[Vec<u8>],
-        present: &RootAuthority,
+        current: &RootAuthority,
     ) -> Result<TrustBundle, RootPathError> {
         let rules = IssuerRules::default();
-        follow_root_path(held.trust(), steps, present.trust().pem(), &rules, NOW)
+        follow_root_path(held.trust(), steps, current.trust().pem(), &rules, NOW)
     }
 
     #[test]
@@ -383,13 +383,13 @@ mod tests {
     #[test]
     fn expired_steps_and_roots_are_refused() {
         // A cross-signed certificate expires with its root, after 20 years.
-        let (held, present) = (root(), root());
+        let (held, current) = (root(), root());
         let second = RootAuthority::generate(NOW - time::Duration::days(100)).unwrap();
-        let path = steps(&[&held, &second, &present]);
+        let path = steps(&[&held, &second, &current]);
         let late = NOW + time::Duration::days(7250);
         let rules = IssuerRules::default();
         assert_eq!(
-            follow_root_path(held.trust(), &path, present.trust().pem(), &rules, late).unwrap_err(),
+            follow_root_path(held.trust(), &path, current.trust().pem(), &rules, late).unwrap_err(),
             RootPathError::NotValid { step: 1, now: late }
         );
         // The path is also rejected if the root that the node holds has expired.
@@ -436,8 +436,8 @@ mod tests {
 
     #[test]
     fn a_cluster_knows_the_path_from_each_former_root() {
-        let (first, second, present) = (root(), root(), root());
-        let crosses = [cross_sign(&second, &first), cross_sign(&present, &second)];
+        let (first, second, current) = (root(), root(), root());
+        let crosses = [cross_sign(&second, &first), cross_sign(&current, &second)];
         let mut former = [
             FormerRoot {
                 root_pem: first.trust().pem(),
@@ -448,7 +448,7 @@ mod tests {
                 next_cross_signed_pem: crosses[1].as_bytes(),
             },
         ];
-        let now = present.trust().pem();
+        let now = current.trust().pem();
         let from = |held: &RootAuthority, former: &[FormerRoot<'_>]| {
             root_path(held.trust().digest().as_bytes(), former, now)
         };
@@ -457,10 +457,10 @@ mod tests {
             root_path(b"short", &former, now),
             Err(NoRootPath::UnknownRoot)
         );
-        assert_eq!(from(&present, &former), Ok(Vec::new()));
+        assert_eq!(from(&current, &former), Ok(Vec::new()));
         for held in [&first, &second] {
             let path = from(held, &former).unwrap();
-            assert!(follow(held, &path, &present).is_ok());
+            assert!(follow(held, &path, &current).is_ok());
         }
         // A deleted step also breaks the paths from earlier roots.
         former[1].next_cross_signed_pem = b"";

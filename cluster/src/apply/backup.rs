@@ -27,7 +27,7 @@ impl State {
         self.require_level(LAST_BACKUP_LEVEL, "recording the time of a backup")?;
         let mut new = Cluster::clone(self.cluster.as_deref().ok_or(Refusal::Stale)?);
         new.last_backup_at = Some(stamp.time);
-        if self.has_safe_secrets() {
+        if self.supports_safe_rollouts() {
             let stored = match op.state_version {
                 0 => stamp.version,
                 version => version.min(stamp.version),

@@ -2,7 +2,7 @@
 
 use super::effect::Effect;
 use crate::{
-    MAX_PAST_ROOTS, REVOCATION_LEVEL, Refusal,
+    MAX_PAST_ROOTS, RELEASE_0_4_LEVEL, Refusal,
     objects::{Bootstrap, Cluster, NodeRole, SetNativeLimit, UpdateCluster},
     state::{
         State,
@@ -65,7 +65,7 @@ impl State {
         new.key_ledger.clone_from(&old.key_ledger);
         new.takeover.clone_from(&old.takeover);
         new.trust_history = history::after_change(old, &new);
-        if (old.feature_level + 1..=new.feature_level).contains(&REVOCATION_LEVEL)
+        if (old.feature_level + 1..=new.feature_level).contains(&RELEASE_0_4_LEVEL)
             && let Some(history) = &mut new.trust_history
         {
             history.has_former_manager = floor::had_other_manager(self);
@@ -98,7 +98,7 @@ impl State {
         let [old_hash, new_hash] =
             [old, &new].map(|cluster| cluster.root_ca.as_ref().map(|root| &root.ca_cert_hash));
         let new_hash = new_hash
-            .filter(|_| new_hash != old_hash && new.feature_level >= REVOCATION_LEVEL)
+            .filter(|_| new_hash != old_hash && new.feature_level >= RELEASE_0_4_LEVEL)
             .cloned();
         let mut changes = vec![self.set_cluster(new)];
         if let Some(hash) = new_hash {
@@ -117,7 +117,7 @@ impl State {
     }
 
     pub(super) fn set_native_limit(&mut self, op: SetNativeLimit) -> Result<Effect, Refusal> {
-        self.require_level(REVOCATION_LEVEL, "a cluster-wide limit on native tasks")?;
+        self.require_level(RELEASE_0_4_LEVEL, "a cluster-wide limit on native tasks")?;
         let mut new = Cluster::clone(self.cluster().ok_or(Refusal::Stale)?);
         new.set_native_limit(op.limit());
         Ok(self.set_cluster(new).into())
@@ -293,7 +293,7 @@ mod tests {
         for (key, is_lost) in [(&b"key"[..], false), (b"", true)] {
             let mut state = bootstrapped();
             let mut cluster = current(&state);
-            cluster.feature_level = REVOCATION_LEVEL - 1;
+            cluster.feature_level = RELEASE_0_4_LEVEL - 1;
             state.set_cluster(cluster);
             change_key(&mut state, b"first");
             change_key(&mut state, key);
@@ -301,7 +301,7 @@ mod tests {
             assert!(acknowledge(&mut state, 2).is_err());
             assert!(run(&mut state, Op::SetNativeLimit(SetNativeLimit::default())).is_err());
             let mut raised = current(&state);
-            raised.feature_level = REVOCATION_LEVEL;
+            raised.feature_level = RELEASE_0_4_LEVEL;
             update(&mut state, raised, 0).unwrap();
             assert_eq!(undelivered_and_lost(&state), (false, is_lost));
         }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::effect::Effect;
 use crate::{
-    RELEASE_0_5_LEVEL, REVOCATION_LEVEL, Refusal,
+    RELEASE_0_4_LEVEL, RELEASE_0_5_LEVEL, Refusal,
     objects::{
         Ban, CertificateInUse, CreateNode, Node, NodeObservation, NodeRole, NodeState, NodeStatus,
         ObserveNodes, RemoveNode, Task, TaskState, TaskStatus, UpdateNode,
@@ -308,7 +308,7 @@ fn observe(node: &Node, observation: NodeObservation, stamp: &Stamp, level: u32)
         new.first_session_at.get_or_insert(stamp.time);
         let serial = &observation.session_serial;
         new.pending_return
-            .take_if(|pending| level >= REVOCATION_LEVEL && pending.serial == *serial);
+            .take_if(|pending| level >= RELEASE_0_4_LEVEL && pending.serial == *serial);
     }
     mark_certificate_in_use(&mut new, &observation.session_serial, stamp);
     let is_same = new == *node;

@@ -121,7 +121,7 @@ impl State {
             backup_at: first.backup_at,
         });
         cluster.last_backup_at = None;
-        if self.has_safe_secrets() {
+        if self.supports_safe_rollouts() {
             cluster.backup_version = stamp.version;
         }
         if let Some(takeover) = &mut cluster.takeover {

@@ -11,7 +11,7 @@ use crate::{
     },
     state::{
         State,
-        feature_level::{GENERIC_LEVEL, NETWORKS_LEVEL, REVOCATION_LEVEL, SERVICES_LEVEL},
+        feature_level::{GENERIC_LEVEL, NETWORKS_LEVEL, RELEASE_0_4_LEVEL, SERVICES_LEVEL},
         meta::{Stamp, check_version_if_given},
     },
 };
@@ -71,7 +71,9 @@ impl State {
             .ok_or_else(|| Refusal::not_found("service", &op.service_id))?;
         let mut new = Service::clone(&old);
         let is_replaced = !op.rollback && op.spec.is_some();
-        if self.has_safe_secrets() && (is_replaced || op.rollback && op.update_status.is_none()) {
+        if self.supports_safe_rollouts()
+            && (is_replaced || op.rollback && op.update_status.is_none())
+        {
             new.previous_spec_changed = old.spec_changed;
         }
         if op.rollback {
@@ -123,7 +125,7 @@ impl State {
             let task = new.spec.as_mut().and_then(|spec| spec.task.as_mut());
             self.seal_credentials(task, Some(&old));
             // Sending the same spec again must not start the update over, which skips its delay.
-            if new.spec == old.spec && self.feature_level() >= REVOCATION_LEVEL {
+            if new.spec == old.spec && self.feature_level() >= RELEASE_0_4_LEVEL {
                 use update_status::State::{RollbackStarted, Updating};
                 let status = old.update_status.clone();
                 let status =

@@ -15,7 +15,7 @@ use crate::{
     state::{
         State,
         change::Change,
-        feature_level::{REVOCATION_LEVEL, TRUST_LEVEL, UNLOCK_LEVEL, UNLOCK_ROTATION_LEVEL},
+        feature_level::{RELEASE_0_4_LEVEL, TRUST_LEVEL, UNLOCK_LEVEL, UNLOCK_ROTATION_LEVEL},
         meta::Stamp,
     },
     trust::{
@@ -66,7 +66,7 @@ impl State {
         &mut self,
         op: AcknowledgeKeyChange,
     ) -> Result<Effect, Refusal> {
-        self.require_level(REVOCATION_LEVEL, "acknowledging an unlock key change")?;
+        self.require_level(RELEASE_0_4_LEVEL, "acknowledging an unlock key change")?;
         let old = self
             .cluster()
             .filter(|cluster| unlock_key::epoch(cluster) == op.epoch);

@@ -74,7 +74,7 @@ impl State {
         }
         let mut effect = Effect::default();
         for mut step in steps {
-            effect.current_versions.push(step.history.present);
+            effect.current_versions.push(step.history.current);
             let change = match step.supplied.take() {
                 Some(data) => self.store_supplied(step, &data, &op.digest_key, stamp),
                 None => self.store_step(step, &op.digest_key, stamp),
@@ -169,8 +169,8 @@ impl State {
         stamp: &Stamp,
     ) -> Result<Step, Refusal> {
         let mut step = self.empty_step(change.kind(), change.object_id)?;
-        let (present, decided_at) = (step.history.present, step.history.decided_at);
-        if change.expected != 0 && change.expected != present {
+        let (current, decided_at) = (step.history.current, step.history.decided_at);
+        if change.expected != 0 && change.expected != current {
             return Err(Refusal::Stale);
         }
         step.replaces_tasks = change.replace && self.records_evidence();
@@ -187,7 +187,7 @@ impl State {
             Wanted::Rollback(version) => {
                 self.roll_back_version(&mut step, version, (problem, cause), stamp)?;
             }
-            Wanted::Pause(_) => step.history.reject(present, problem, cause),
+            Wanted::Pause(_) => step.history.reject(current, problem, cause),
             Wanted::Reject(version) => {
                 self.require_level(VERSION_HISTORY_LEVEL, "rejecting an earlier version")?;
                 step.history.reject(version, problem, cause);
@@ -282,13 +282,13 @@ impl State {
         }
         let history = &mut step.history;
         if supplied.invalidates_earlier
-            && self.has_safe_secrets()
+            && self.supports_safe_rollouts()
             && (is_new || supplied.force)
-            && history.present > history.valid_from.max(FIRST_VERSION)
+            && history.current > history.valid_from.max(FIRST_VERSION)
         {
             // No other value works, so there is nothing to try first or to preserve.
-            history.valid_from = history.present;
-            history.accept(history.present, Some(stamp.time));
+            history.valid_from = history.current;
+            history.accept(history.current, Some(stamp.time));
             self.start_rollout(
                 PayloadId::new(kind, &secret.id),
                 history,
@@ -317,7 +317,7 @@ impl State {
         });
         if let Some(mut certificate) = step.certificate.take() {
             let mut secret = Secret::clone(self.secret(&id)?);
-            certificate.version = step.history.present;
+            certificate.version = step.history.current;
             secret.origin.as_mut()?.certificate = Some(certificate);
             self.set_secret(secret, None);
         }
@@ -405,10 +405,10 @@ impl State {
             .secret(&step.object_id)
             .filter(|_| step.kind == Kind::Secret);
         let Step { kind, history, .. } = step;
-        let (present, is_recorded) = (history.present, self.records_version_history());
+        let (current, is_recorded) = (history.current, self.records_version_history());
         let target = match version {
             0 if is_recorded => history.rollback_target(),
-            0 => history.numbers().filter(|number| *number < present).max(),
+            0 => history.numbers().filter(|number| *number < current).max(),
             version => history.version(version).map(|kept| kept.number),
         };
         let target = target.ok_or_else(|| {
@@ -434,16 +434,16 @@ impl State {
             ))
             .hint(format!("to restore it anyway, pass --to {target}")));
         }
-        if target == present && !is_recorded {
+        if target == current && !is_recorded {
             return Ok(());
         }
         if !is_recorded || !problem.is_empty() {
-            history.reject(present, problem, cause);
-        } else if (version == 0 || target < present) && !history.is_rejected(present) {
+            history.reject(current, problem, cause);
+        } else if (version == 0 || target < current) && !history.is_rejected(current) {
             let cause = self
                 .records_evidence()
                 .then(|| Rejection::from_cause(Cause::RolledBack));
-            history.reject(present, ROLLED_BACK, cause);
+            history.reject(current, ROLLED_BACK, cause);
         }
         self.make_current(history, target, stamp);
         if problem.is_empty() {
@@ -466,7 +466,7 @@ impl State {
         if is_recorded {
             history.record_end_of_current();
         }
-        history.present = number;
+        history.current = number;
         if let Some(current) = history.current_mut() {
             current.surplus_since = None;
         }
@@ -490,7 +490,7 @@ impl State {
         if self.records_version_history() {
             history.surplus(keep, &in_use)
         } else {
-            surplus_versions(&history.numbers().collect(), history.present, &in_use, keep)
+            surplus_versions(&history.numbers().collect(), history.current, &in_use, keep)
         }
     }
 
@@ -516,7 +516,7 @@ impl State {
             .secret(&id)
             .filter(|secret| kind == Kind::Secret && (secret.uses_generate() || is_rescued))
             && data.is_some()
-            && self.has_safe_secrets()
+            && self.supports_safe_rollouts()
         {
             let secret = Secret {
                 generated_in: stamp.version,
@@ -525,13 +525,13 @@ impl State {
             self.set_secret(secret, None);
         }
         let before = self.current_version(PayloadId::new(kind, &id));
-        if history.present != before
+        if history.current != before
             && let Some(data) = self.version_data(PayloadId::new(kind, &id), before)
         {
             let sealed = SealedData::new(&*self.cipher, &data);
             self.earlier_versions.insert(&id, before, sealed);
         }
-        let restored = self.earlier_versions.remove(&id, history.present);
+        let restored = self.earlier_versions.remove(&id, history.current);
         let restored = restored.map(|content| self.cipher.open(&content.sealed));
         let data = data.as_deref().or(restored.as_deref());
         self.earlier_versions

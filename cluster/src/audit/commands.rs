@@ -13,12 +13,12 @@ use super::{
 use crate::{
     Change, PayloadId, State,
     access::role_name,
+    current_version,
     objects::{
         AccessNote, Actor, Certificate, ChangeVersions, Confinement, CreateJoinToken, CreateNode,
         CreateUser, IssuanceState, NodeRole, RevokeCertificates, Service, StackGrant,
         VersionHistory, command::Op, give_back::Step, names, version_change::Change as Wanted,
     },
-    present_version,
     state::feature_level::{AUDIT_DETAILS_LEVEL, RELEASE_0_5_LEVEL},
     trust::unlock_key,
 };
@@ -516,7 +516,7 @@ impl Entry {
                 }
                 let old = old.as_ref().map(|old| {
                     let annotations = old.spec().annotations.as_ref();
-                    (annotations, present_version(old.history.as_deref()))
+                    (annotations, current_version(old.history.as_deref()))
                 });
                 complete_payload(fields, state, PayloadId::secret(&new.id), old);
             }
@@ -526,7 +526,7 @@ impl Entry {
             }) => {
                 let old = old.as_ref().map(|old| {
                     let annotations = old.spec().annotations.as_ref();
-                    (annotations, present_version(old.history.as_deref()))
+                    (annotations, current_version(old.history.as_deref()))
                 });
                 complete_payload(fields, state, PayloadId::config(&new.id), old);
             }
@@ -544,7 +544,7 @@ impl Entry {
 fn changes_payload(change: &Change) -> bool {
     let choice = |history: Option<&VersionHistory>| {
         (
-            present_version(history),
+            current_version(history),
             history.and_then(|it| it.decided_at),
         )
     };
@@ -588,7 +588,7 @@ fn complete_payload(
     let Some(new) = state.payload(object) else {
         return;
     };
-    let version = present_version(new.history);
+    let version = current_version(new.history);
     match old {
         Some((annotations, old_version)) => {
             let labels = (annotations != new.annotations).then_some("Labels");

@@ -11,9 +11,9 @@ use super::{
 use crate::{
     Change, PayloadId, State,
     access::Owned,
-    held_version, is_final,
+    current_version, held_version, is_final,
     objects::{Secret, Task, TaskState},
-    observed_state, present_version, secret_ids, wanted_version,
+    observed_state, secret_ids, wanted_version,
 };
 
 impl Entries {
@@ -66,8 +66,8 @@ impl Entries {
 
     /// A node gets the current version of its tasks' secrets even if no task is told to switch.
     fn add_new_version(&mut self, state: &State, old: &Secret, new: &Secret) {
-        let version = present_version(new.history.as_deref());
-        if version == present_version(old.history.as_deref()) {
+        let version = current_version(new.history.as_deref());
+        if version == current_version(old.history.as_deref()) {
             return;
         }
         let tasks = state.tasks_with(PayloadId::secret(&new.id));

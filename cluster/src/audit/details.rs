@@ -10,7 +10,7 @@ use waxseal_ca::BundleDigest;
 
 use super::{line::Fields, service_details::service};
 use crate::{
-    REVOCATION_LEVEL, State,
+    RELEASE_0_4_LEVEL, State,
     objects::{
         Annotations, Cluster, ExternalCa, IdentityAuthority, NetworkSpec, NodeSpec,
         PeerUnlockPolicy, SecretOrigin, SecretSource, ServiceSpec, VersionChange, command::Op,
@@ -218,7 +218,7 @@ fn cluster(to: &mut Settings, cluster: &Cluster) {
     if let Some(ca) = &spec.ca_config {
         to.span("cert-expiry", ca.node_cert_expiry);
         let mask = match cluster.feature_level {
-            REVOCATION_LEVEL.. => ExternalCa::masked_url,
+            RELEASE_0_4_LEVEL.. => ExternalCa::masked_url,
             _ => url_without_credentials,
         };
         let urls = ca.external_cas.iter().map(|ca| mask(&ca.url));

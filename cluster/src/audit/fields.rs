@@ -99,7 +99,7 @@ pub(super) fn of_cluster(old: &Cluster, new: &Cluster) -> Vec<&'static str> {
     });
     compare!(names, old, new, |object| {
         "UnlockKey" => object.unlock_key.as_ref().map(|record| record.epoch),
-        "Issuers" => (&object.signing_way, &object.past_issuers),
+        "Issuers" => (&object.issuer_chain, &object.past_issuers),
         "PastRoots" => &object.past_roots,
         "FeatureLevel" => object.feature_level,
         "Incarnation" => object.incarnation,

@@ -9,7 +9,7 @@ use super::{
     segment::CHUNK_OVERHEAD,
 };
 use crate::{
-    ACCESS_LEVEL, REVOCATION_LEVEL, Refusal, State,
+    ACCESS_LEVEL, RELEASE_0_4_LEVEL, Refusal, State,
     objects::{
         Actor, StartAudit, actor::Who, api_client::Credential, command::Op, names,
         timestamps::micros,
@@ -223,7 +223,7 @@ impl State {
 
     /// Continues the log under a new origin, and seals later records with a new key.
     pub(crate) fn rotate_audit_keys(&mut self, op: &StartAudit) -> Result<(), Refusal> {
-        self.require_level(REVOCATION_LEVEL, "replacing the audit log's keys")?;
+        self.require_level(RELEASE_0_4_LEVEL, "replacing the audit log's keys")?;
         let old = self.signing_audit_log().ok_or(Refusal::Stale)?;
         let mut new = Log::new(op, old.incarnation)
             .ok_or_else(|| Refusal::invalid("the audit log's settings are malformed"))?;

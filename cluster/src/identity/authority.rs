@@ -158,7 +158,7 @@ fn node_cas(cluster: &Cluster) -> impl Iterator<Item = &Vec<u8>> {
         next.chain([&root.ca_cert])
     });
     roots
-        .chain([&cluster.signing_way])
+        .chain([&cluster.issuer_chain])
         .chain(cluster.past_roots.iter().map(|root| &root.ca_cert))
         .chain(
             cluster

@@ -185,10 +185,10 @@ impl State {
             *last = end;
         }
         let taken = [&self.address_book.allocated.subnets, &avoided];
-        let present = pools
+        let current = pools
             .iter()
             .position(|pool| pool.contains(&Ipv4Addr::from_bits(last)));
-        let after = present.map(|at| (at, u64::from(last) + 1));
+        let after = current.map(|at| (at, u64::from(last) + 1));
         let rest = after.map_or(0, |(at, _)| at + 1);
         let whole = |at: usize| (at, u64::from(pools[at].network().to_bits()));
         let order = after.into_iter().chain((rest..pools.len()).map(whole));
@@ -332,8 +332,8 @@ fn node_address(node: &Node) -> Option<u32> {
 /// Checks that the cluster has at most one ingress network.
 pub(crate) fn check_single_ingress(state: &State, network: &Network) -> Result<(), Refusal> {
     match &state.address_book.ingress {
-        Some(present) if is_ingress(network) => Err(Refusal::precondition(format!(
-            "ingress network ({present}) is already present"
+        Some(current) if is_ingress(network) => Err(Refusal::precondition(format!(
+            "ingress network ({current}) is already present"
         ))),
         _ => Ok(()),
     }

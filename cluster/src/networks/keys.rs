@@ -32,7 +32,7 @@ pub struct KeySet<'a> {
 
 impl NetworkKeys {
     /// Returns the current keys.
-    pub fn present(&self) -> Option<KeySet<'_>> {
+    pub fn current(&self) -> Option<KeySet<'_>> {
         self.set(self.gossip.len().checked_sub(KEYS_IN_USE)?)
     }
 
@@ -173,7 +173,7 @@ mod tests {
         assert_eq!(times(keys.next_after(12)), second);
         assert_eq!(times(keys.next_after(16)), third);
         assert_eq!(times(keys.next_after(18)), None);
-        assert_eq!(times(keys.present()), third);
+        assert_eq!(times(keys.current()), third);
         // A node without keys starts with the oldest recorded set, and a restarted node starts with
         // the current set.
         assert_eq!(times(keys.next_after(0)).unwrap().0, [10, 11, 12]);
@@ -192,7 +192,7 @@ mod tests {
             time: at(1_800_000_000),
         };
         keys.rotate(op, &stamp).unwrap();
-        assert_eq!(keys.present().unwrap().time, 1_800_000_001);
+        assert_eq!(keys.current().unwrap().time, 1_800_000_001);
     }
 
     #[test]
@@ -203,6 +203,6 @@ mod tests {
             rotate(&mut keys, newest).unwrap();
         }
         assert_eq!((keys.gossip.len(), keys.ipsec.len()), (MAX_KEYS, MAX_KEYS));
-        assert_eq!(times(keys.present()).unwrap().0.len(), KEYS_IN_USE);
+        assert_eq!(times(keys.current()).unwrap().0.len(), KEYS_IN_USE);
     }
 }

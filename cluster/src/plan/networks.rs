@@ -53,7 +53,7 @@ pub fn offline_nodes_with_old_keys(state: &State) -> Vec<&str> {
 fn nodes_behind(state: &State) -> impl Iterator<Item = &Node> {
     let cluster = state.cluster();
     let keys = cluster.and_then(|cluster| cluster.network_keys.as_ref());
-    let newest = keys.and_then(|keys| keys.present());
+    let newest = keys.and_then(|keys| keys.current());
     let newest = newest.map_or(0, |keys| keys.time);
     let nodes = state.nodes().map(|node| &**node);
     nodes.filter(move |node| node.network_keys_seen < newest && runs_containers(node))
@@ -95,6 +95,6 @@ pub fn key_rotation(state: &State, [gossip, ipsec]: [Vec<u8>; 2]) -> Option<Op> 
     Some(Op::RotateNetworkKeys(RotateNetworkKeys {
         gossip,
         ipsec,
-        expected: keys.present()?.time,
+        expected: keys.current()?.time,
     }))
 }

@@ -50,7 +50,7 @@ impl State {
             .numbers()
             .filter(|version| secret.is_generated_version(*version))
             .collect();
-        let Some(oldest) = generated.first().filter(|_| self.has_safe_secrets()) else {
+        let Some(oldest) = generated.first().filter(|_| self.supports_safe_rollouts()) else {
             return;
         };
         let newest = &generated[generated.len().saturating_sub(KEPT_VERSIONS)..];

@@ -43,7 +43,7 @@ impl State {
         origin: &SecretOrigin,
         read: Option<&StoreRevision>,
     ) -> Option<StoreRevision> {
-        let mut new = read.filter(|_| self.has_safe_secrets())?.clone();
+        let mut new = read.filter(|_| self.supports_safe_rollouts())?.clone();
         let known = origin.revision.as_ref();
         if let Some(known) =
             known.filter(|revision| revision.mount == new.mount && !new.precedes(revision))

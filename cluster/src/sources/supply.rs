@@ -214,7 +214,7 @@ impl State {
             );
         is_due.then(|| VersionChange {
             object_id: secret.id.clone(),
-            expected: history.present,
+            expected: history.current,
             change: Some(Change::Retry(last.number)),
             ..VersionChange::default()
         })

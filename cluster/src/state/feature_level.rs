@@ -124,7 +124,7 @@ pub(crate) const AUDIT_DETAILS_LEVEL: u32 = 15;
 pub const VARIABLES_LEVEL: u32 = 16;
 
 /// Minimum level for everything that Waxseal 0.4.0 adds to the state or changes in `apply`.
-pub const REVOCATION_LEVEL: u32 = 17;
+pub const RELEASE_0_4_LEVEL: u32 = 17;
 
 /// Minimum level for everything that Waxseal 0.5.0 adds to the state or changes in `apply`.
 pub const RELEASE_0_5_LEVEL: u32 = 18;
@@ -165,7 +165,7 @@ impl crate::objects::ChangeVersions {
     pub fn required_level(&self) -> (u32, &'static str) {
         let changes = || self.changes.iter();
         if changes().any(|change| change.replace) {
-            (REVOCATION_LEVEL, "replacing tasks to deliver a version")
+            (RELEASE_0_4_LEVEL, "replacing tasks to deliver a version")
         } else if changes().any(|change| change.keep_newer) {
             (VARIABLES_LEVEL, "keeping the newer data in tasks")
         } else if changes().any(|change| change.safe) {
@@ -231,20 +231,22 @@ impl Op {
                 (RELEASE_0_5_LEVEL, "changing the weekly limit")
             }
             Op::SetSource(op) if op.source.iter().any(|source| source.acme.is_some()) => {
-                (REVOCATION_LEVEL, "an ACME source")
+                (RELEASE_0_4_LEVEL, "an ACME source")
             }
-            Op::RecordOrder(_) => (REVOCATION_LEVEL, "an ACME source"),
+            Op::RecordOrder(_) => (RELEASE_0_4_LEVEL, "an ACME source"),
             Op::SetSource(_) | Op::RemoveSource(_) => (SOURCES_LEVEL, "a source"),
             Op::SetSecretKeys(_) => (SOURCES_LEVEL, "a sealing or login key"),
             Op::ExtendTrustHistory(_) => (TRUST_LEVEL, "the trust history"),
             Op::RecordLeadership(_) | Op::RequireValueCheck(_) => {
-                (REVOCATION_LEVEL, "detecting a reverted manager")
+                (RELEASE_0_4_LEVEL, "detecting a reverted manager")
             }
             Op::RetireKeys(_) | Op::DismissExposure(_) | Op::RotateAuditKeys(_) => {
-                (REVOCATION_LEVEL, "replacing all keys")
+                (RELEASE_0_4_LEVEL, "replacing all keys")
             }
-            Op::AcknowledgeKeyChange(_) => (REVOCATION_LEVEL, "acknowledging an unlock key change"),
-            Op::SetNativeLimit(_) => (REVOCATION_LEVEL, "a cluster-wide limit on native tasks"),
+            Op::AcknowledgeKeyChange(_) => {
+                (RELEASE_0_4_LEVEL, "acknowledging an unlock key change")
+            }
+            Op::SetNativeLimit(_) => (RELEASE_0_4_LEVEL, "a cluster-wide limit on native tasks"),
             Op::PurgeSecret(_) => (SOURCES_LEVEL, "purging a secret"),
             Op::ImportSecrets(_) => (SOURCES_LEVEL, "importing secrets"),
             // Only a cluster that was restored from a backup proposes this.
@@ -292,7 +294,7 @@ impl State {
 
     /// Returns true at [`SAFE_SECRETS_LEVEL`]. Below it, commands must be applied exactly as
     /// earlier releases apply them.
-    pub fn has_safe_secrets(&self) -> bool {
+    pub fn supports_safe_rollouts(&self) -> bool {
         self.feature_level() >= SAFE_SECRETS_LEVEL
     }
 

@@ -13,7 +13,7 @@ use crate::{
         version_record::Rollout,
     },
     state::{
-        feature_level::{REVOCATION_LEVEL, VERSION_HISTORY_LEVEL},
+        feature_level::{RELEASE_0_4_LEVEL, VERSION_HISTORY_LEVEL},
         meta::Stamp,
     },
 };
@@ -29,8 +29,8 @@ pub(crate) const ROLLBACK_WINDOW_SECS: i64 = 3600;
 pub(crate) const DEPLOY_WAIT_SECS: i64 = 3600;
 
 /// Returns the current version of an object with this history.
-pub fn present_version(history: Option<&VersionHistory>) -> u64 {
-    history.map_or(FIRST_VERSION, |history| history.present)
+pub fn current_version(history: Option<&VersionHistory>) -> u64 {
+    history.map_or(FIRST_VERSION, |history| history.current)
 }
 
 /// Returns true if `new` lacks a version that `old` has.
@@ -81,13 +81,13 @@ impl VersionHistory {
 
     /// Returns the record of the current version.
     pub fn current(&self) -> Option<&VersionRecord> {
-        self.version(self.present)
+        self.version(self.current)
     }
 
     pub(crate) fn current_mut(&mut self) -> Option<&mut VersionRecord> {
         self.versions
             .iter_mut()
-            .find(|kept| kept.number == self.present)
+            .find(|kept| kept.number == self.current)
     }
 
     pub(crate) fn is_rejected(&self, number: u64) -> bool {
@@ -111,8 +111,8 @@ impl VersionHistory {
     /// Records a deploy that doesn't create a version. If the data differs from the previous
     /// deploy's data, the stack's file was reverted to match the current version.
     pub(crate) fn record_deploy(&mut self, has_changed: bool, stamp: &Stamp) {
-        if has_changed && self.present != self.last {
-            (self.reverted_at, self.reverted_to) = (Some(stamp.time), self.present);
+        if has_changed && self.current != self.last {
+            (self.reverted_at, self.reverted_to) = (Some(stamp.time), self.current);
         }
         // A deploy doesn't undo a manual rollback, so it has nothing to wait for.
         if self.rolled_back_manually().is_some() {
@@ -131,7 +131,7 @@ impl VersionHistory {
         if began.is_none_or(|at| stamp.time.seconds - at.seconds > DEPLOY_WAIT_SECS) {
             self.deployed_in = 0;
         }
-        self.reverted_at.take_if(|_| self.present == self.last);
+        self.reverted_at.take_if(|_| self.current == self.last);
     }
 
     /// Returns when an operator last chose the current version.
@@ -157,8 +157,8 @@ impl VersionHistory {
     /// unless it is rejected.
     pub(crate) fn record_end_of_current(&mut self) {
         let latest = self.versions.iter().map(|kept| kept.last_current).max();
-        let present = self.present;
-        if let Some(kept) = self.versions.iter_mut().find(|kept| kept.number == present) {
+        let current = self.current;
+        if let Some(kept) = self.versions.iter_mut().find(|kept| kept.number == current) {
             kept.last_current = latest.unwrap_or(0) + 1;
         }
     }
@@ -179,7 +179,7 @@ impl VersionHistory {
 
     /// Returns true if a deploy created a version between `held` and the current one, in either order.
     pub(crate) fn has_deploy_since(&self, held: u64) -> bool {
-        let (low, high) = (held.min(self.present), held.max(self.present));
+        let (low, high) = (held.min(self.current), held.max(self.current));
         (self.versions.iter())
             .any(|version| version.deployed && low < version.number && version.number <= high)
     }
@@ -187,15 +187,15 @@ impl VersionHistory {
     /// Returns true if a task that has `held` must be replaced, because the author of the current
     /// version, or of the version being rolled back, requested that.
     pub(crate) fn replaces(&self, held: u64) -> bool {
-        let newer = self.version(held.max(self.present));
-        held != self.present && newer.is_some_and(|version| version.replaces_tasks)
+        let newer = self.version(held.max(self.current));
+        held != self.current && newer.is_some_and(|version| version.replaces_tasks)
     }
 
     /// Lists the current version, then successive rollback targets, then the rejected versions.
     pub(crate) fn by_usefulness(&self) -> Vec<&VersionRecord> {
         let mut versions: Vec<_> = self.versions.iter().collect();
         versions.sort_by_key(|kept| {
-            let is_current = kept.number == self.present;
+            let is_current = kept.number == self.current;
             Reverse((
                 is_current,
                 self.is_usable(kept),
@@ -208,7 +208,7 @@ impl VersionHistory {
 
     fn is_usable(&self, version: &VersionRecord) -> bool {
         // Before feature level 10, a manual rollback didn't mark the version that it replaced.
-        let was_rolled_back = version.last_current == 0 && version.number > self.present;
+        let was_rolled_back = version.last_current == 0 && version.number > self.current;
         !version.is_rejected() && !was_rolled_back
     }
 }
@@ -220,7 +220,7 @@ impl State {
             return Some(history.clone());
         }
         Some(VersionHistory {
-            present: FIRST_VERSION,
+            current: FIRST_VERSION,
             last: FIRST_VERSION,
             versions: vec![VersionRecord {
                 number: FIRST_VERSION,
@@ -237,7 +237,7 @@ impl State {
 
     /// Returns true if all managers record the rollout fields that feature level 17 added.
     pub(crate) fn records_evidence(&self) -> bool {
-        self.feature_level() >= REVOCATION_LEVEL
+        self.feature_level() >= RELEASE_0_4_LEVEL
     }
 
     /// Returns true if all managers record the fields that feature level 10 added. Below that

@@ -2,7 +2,7 @@
 
 use super::{
     State,
-    feature_level::{REVOCATION_LEVEL, reported_feature_level},
+    feature_level::{RELEASE_0_4_LEVEL, reported_feature_level},
 };
 use crate::objects::{NativePolicy, Node};
 
@@ -12,7 +12,7 @@ impl NativePolicy {
         let own = Self::reported_by(node);
         let policy = own.limited_to(limit);
         // Only the node can tell whether a name is root, and an older node ignores the limit.
-        let is_enforced = policy == own || reported_feature_level(node) >= Some(REVOCATION_LEVEL);
+        let is_enforced = policy == own || reported_feature_level(node) >= Some(RELEASE_0_4_LEVEL);
         if is_enforced { policy } else { Self::Off }
     }
 }

@@ -14,7 +14,7 @@ use crate::{
         ChangeVersions, EarlierVersion, Task, templates::check_payload_template,
         version_change::Change,
     },
-    state::{State, history::present_version, index::User, secrecy::cipher::PayloadCipher},
+    state::{State, history::current_version, index::User, secrecy::cipher::PayloadCipher},
 };
 
 /// Reserved version number under which an object's stack file digest and HMAC key are stored.
@@ -105,7 +105,7 @@ impl EarlierVersions {
 impl State {
     /// Returns the current version of a secret or config.
     pub fn current_version(&self, object: PayloadId<'_>) -> u64 {
-        present_version(self.history(object))
+        current_version(self.history(object))
     }
 
     /// Returns the data of one version of a secret or config, or `None` if it wasn't retained.

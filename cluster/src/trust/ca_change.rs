@@ -19,7 +19,7 @@ use super::{
     signing_ca::{SigningCa, lists_root, signing_certificate},
 };
 use crate::{
-    ISSUERS_LEVEL, RELEASE_0_5_LEVEL, REVOCATION_LEVEL, ROOTS_LEVEL, ROTATION_LEVEL, Refusal,
+    ISSUERS_LEVEL, RELEASE_0_4_LEVEL, RELEASE_0_5_LEVEL, ROOTS_LEVEL, ROTATION_LEVEL, Refusal,
     TRUST_LEVEL, node_name,
     objects::{Cluster, KeyRotation, Node, NodeRole, NodeState, nodes::is_uncertified},
     reported_feature_level, timestamp,
@@ -121,7 +121,7 @@ pub fn verifier_of(node: &Node) -> Option<Verifier> {
     node.description.as_ref()?;
     Some(match reported_feature_level(node) {
         None => Verifier::Docker,
-        Some(REVOCATION_LEVEL..) => Verifier::Waxseal,
+        Some(RELEASE_0_4_LEVEL..) => Verifier::Waxseal,
         Some(_) => Verifier::EarlierWaxseal,
     })
 }
@@ -373,10 +373,10 @@ impl Context<'_> {
 
     fn check_level(&self, change: &Change, method: Method) -> Result<(), Refusal> {
         let (level, what) = match (change, method) {
-            (_, Method::Announced) => (REVOCATION_LEVEL, "a rotation without a cross-signature"),
+            (_, Method::Announced) => (RELEASE_0_4_LEVEL, "a rotation without a cross-signature"),
             (_, Method::Immediate) => (TRUST_LEVEL, "replacing the root without cross-signing"),
             (Change::Rotate(new), _) if !new.issuer_chain_pem().is_empty() => (
-                REVOCATION_LEVEL,
+                RELEASE_0_4_LEVEL,
                 "rotating to an intermediate under another root",
             ),
             _ if !with_current(self.cluster, |current| change.old_managers_support(current)) => {
@@ -387,7 +387,7 @@ impl Context<'_> {
                     issuer_chain_pem, ..
                 },
                 _,
-            ) if issuer_chain_pem.as_bytes() != self.cluster.signing_way => {
+            ) if issuer_chain_pem.as_bytes() != self.cluster.issuer_chain => {
                 (ISSUERS_LEVEL, "changing the issuer under the root CA")
             }
             _ => (ROTATION_LEVEL, "rotating the root CA"),
@@ -450,7 +450,7 @@ impl Context<'_> {
         }
         match verdict.require(Verifier::EarlierWaxseal) {
             Ok(()) => Ok(()),
-            Err(_) => self.require_level(REVOCATION_LEVEL, "this CA's signature algorithm"),
+            Err(_) => self.require_level(RELEASE_0_4_LEVEL, "this CA's signature algorithm"),
         }
     }
 

@@ -126,7 +126,7 @@ impl World {
         let mut state = bootstrapped();
         let mut cluster = Cluster::clone(state.cluster().unwrap());
         cluster.feature_level = FEATURE_LEVEL;
-        cluster.signing_way = ca.issuer_chain_pem().into();
+        cluster.issuer_chain = ca.issuer_chain_pem().into();
         let tokens = JoinTokens::generate(ca.trust().digest(), &[1; 16], &[2; 16]);
         let root = cluster.root_ca.as_mut().unwrap();
         root.ca_cert = ca.cert_pem().into();
@@ -558,7 +558,7 @@ fn an_offline_engine_needs_the_flag_and_is_awaited_only_if_it_left_after_the_sta
 fn a_new_intermediate_under_the_old_root_inherits_a_reported_leak() {
     let (company, kind) = (Ca::new("company", None), Kind::CompanyIntermediate);
     let mut world = World::new(kind, create(kind, "leaked", &company), 1);
-    let leaked = keys_in(&world.cluster().signing_way)[0];
+    let leaked = keys_in(&world.cluster().issuer_chain)[0];
     world.start(
         Kind::Generated,
         create(Kind::Generated, "", &company),
@@ -626,7 +626,7 @@ fn managers_below_level_17_never_get_an_announced_root_or_a_new_intermediate() {
     ] {
         let mut world = World::new(from, create(from, "first", &company), 1);
         let mut cluster = world.cluster();
-        cluster.feature_level = REVOCATION_LEVEL - 1;
+        cluster.feature_level = RELEASE_0_4_LEVEL - 1;
         world.set_cluster(cluster);
         let outcome = world
             .plan(to, &create(to, "second", &company), request(false))
@@ -774,7 +774,7 @@ fn an_option_that_would_have_no_effect_is_rejected() {
         assert!(error(&world, &world.cas[0].1, request).contains("no effect"));
     }
     let mut cluster = world.cluster();
-    cluster.feature_level = REVOCATION_LEVEL;
+    cluster.feature_level = RELEASE_0_4_LEVEL;
     world.set_cluster(cluster);
     let next = create(kind, "second", &company);
     assert!(error(&world, &next, pace).contains("feature level 18"));

@@ -137,7 +137,7 @@ pub fn node_cas(cluster: &Cluster) -> Vec<ClusterCa> {
     };
     let fix = if root.root_rotation.is_some() {
         Fix::FinishRotation
-    } else if !cluster.signing_way.is_empty() {
+    } else if !cluster.issuer_chain.is_empty() {
         Fix::Import
     } else if SigningCa::current(cluster)
         .external_urls(cluster)
@@ -156,7 +156,7 @@ pub fn node_cas(cluster: &Cluster) -> Vec<ClusterCa> {
     });
     let current = [
         (CaKind::Root, &root.ca_cert, fix),
-        (CaKind::Intermediate, &cluster.signing_way, fix),
+        (CaKind::Intermediate, &cluster.issuer_chain, fix),
     ];
     let all = current.into_iter().chain(next);
     all.flat_map(|(kind, pem, fix)| read(Holders::Nodes, kind, pem, fix))

@@ -11,7 +11,7 @@ use waxseal_ca::{Checkpoint, PublicKeyDigest, TrustFloor};
 
 use super::history::{self, VerifiedTrust, is_manager};
 use crate::{
-    Change, REVOCATION_LEVEL, State, awaits_own_engine,
+    Change, RELEASE_0_4_LEVEL, State, awaits_own_engine,
     objects::{Cluster, Node, NodeRole, TrustLink},
     reported_feature_level,
 };
@@ -57,13 +57,13 @@ pub fn unreleased_workers(state: &State) -> impl Iterator<Item = &Node> {
     state.nodes().map(|node| &**node).filter(move |node| {
         history.is_some_and(|history| !history.is_released || node.released_at != history.floor)
             && node.role() == NodeRole::Worker
-            && reported_feature_level(node) >= Some(REVOCATION_LEVEL)
+            && reported_feature_level(node) >= Some(RELEASE_0_4_LEVEL)
     })
 }
 
 /// Returns true once every manager's host has confirmed the move back to Docker.
 pub(crate) fn must_release(state: &State) -> bool {
-    state.feature_level() >= REVOCATION_LEVEL
+    state.feature_level() >= RELEASE_0_4_LEVEL
         && state
             .takeover()
             .is_some_and(|takeover| !takeover.returning.is_empty())
@@ -127,7 +127,7 @@ impl State {
         };
         let mut cluster = Cluster::clone(cluster);
         let history = cluster.trust_history.as_mut();
-        if let Some(history) = history.filter(|_| cluster.feature_level >= REVOCATION_LEVEL) {
+        if let Some(history) = history.filter(|_| cluster.feature_level >= RELEASE_0_4_LEVEL) {
             history.number += 1;
             history.is_floor_due = true;
             history.has_former_manager = true;

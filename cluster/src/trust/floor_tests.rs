@@ -150,7 +150,7 @@ fn forged(state: &State, number: u8) -> SignedTrust {
 
 #[test]
 fn a_former_manager_gains_nothing_by_replaying_a_current_summary() {
-    let mut state = started_at(REVOCATION_LEVEL);
+    let mut state = started_at(RELEASE_0_4_LEVEL);
     add(&mut state, 2, NodeRole::Manager);
     add(&mut state, 3, NodeRole::Manager);
     extend(&mut state);
@@ -170,7 +170,7 @@ fn a_former_manager_gains_nothing_by_replaying_a_current_summary() {
 
 #[test]
 fn a_leader_that_was_revoked_does_not_generate_the_next_key() {
-    let mut state = started_at(REVOCATION_LEVEL);
+    let mut state = started_at(RELEASE_0_4_LEVEL);
     add(&mut state, 2, NodeRole::Manager);
     extend(&mut state);
     revoke(&mut state, 2);
@@ -180,7 +180,7 @@ fn a_leader_that_was_revoked_does_not_generate_the_next_key() {
 
 #[test]
 fn an_upgrade_makes_the_latest_link_the_floor() {
-    let mut state = started_at(REVOCATION_LEVEL - 1);
+    let mut state = started_at(RELEASE_0_4_LEVEL - 1);
     add(&mut state, 2, NodeRole::Manager);
     extend(&mut state);
     let with_former_manager = state.clone();
@@ -189,7 +189,7 @@ fn an_upgrade_makes_the_latest_link_the_floor() {
     assert_eq!(published(&state), None);
     let mut backup = state.clone();
     update(&mut state, |cluster| {
-        cluster.feature_level = REVOCATION_LEVEL
+        cluster.feature_level = RELEASE_0_4_LEVEL
     });
     extend(&mut state);
     assert!(has_former_manager(&state));
@@ -282,7 +282,7 @@ proptest! {
     /// event, and a node goes offline.
     #[test]
     fn a_copy_of_the_state_is_accepted_until_trust_is_taken_away(events in events()) {
-        let mut state = started_at(REVOCATION_LEVEL);
+        let mut state = started_at(RELEASE_0_4_LEVEL);
         let mut floor = after_session(&TrustFloor::default(), &state);
         let (mut managers, mut losses, mut copies) = (Vec::new(), 0, Vec::new());
         for (number, event) in (2..).zip(events) {
@@ -310,7 +310,7 @@ fn give_back(state: &mut State, step: Step) -> Result<(), Refusal> {
 }
 
 fn taken_over() -> State {
-    let mut state = started_at(REVOCATION_LEVEL);
+    let mut state = started_at(RELEASE_0_4_LEVEL);
     let mut cluster = Cluster::clone(state.cluster().unwrap());
     cluster.takeover = Some(Takeover::default());
     state.set_cluster(cluster);
@@ -403,7 +403,7 @@ fn decisions(state: &State, peer: Peer<'_>) -> [Admission; 6] {
 fn every_call_has_a_decision_for_every_kind_of_peer() {
     use Admission::{Accept, Reject, Wait};
     use Rejection::{ForeignSerial, NotAManager, Revoked, RoleChanged, UnknownNode};
-    let mut state = started_at(REVOCATION_LEVEL);
+    let mut state = started_at(RELEASE_0_4_LEVEL);
     for number in 2..5 {
         add(&mut state, number, NodeRole::Manager);
     }
@@ -449,7 +449,7 @@ fn every_call_has_a_decision_for_every_kind_of_peer() {
 
 #[test]
 fn an_approval_admits_only_the_approved_key() {
-    let mut state = started_at(REVOCATION_LEVEL);
+    let mut state = started_at(RELEASE_0_4_LEVEL);
     add(&mut state, 2, NodeRole::Manager);
     add(&mut state, 5, NodeRole::Worker);
     demote(&mut state, 2);
@@ -495,7 +495,7 @@ fn an_approval_admits_only_the_approved_key() {
 
 #[test]
 fn a_certificate_that_docker_signed_twice_is_recognized_by_its_key() {
-    let mut state = started_at(REVOCATION_LEVEL);
+    let mut state = started_at(RELEASE_0_4_LEVEL);
     add(&mut state, 2, NodeRole::Manager);
     add(&mut state, 5, NodeRole::Worker);
     demote(&mut state, 2);
@@ -525,7 +525,7 @@ fn a_certificate_that_docker_signed_twice_is_recognized_by_its_key() {
 #[test]
 fn a_certificate_that_would_be_rejected_is_not_listed_as_valid() {
     use CertificateStatus::{NotYetValid, Revoked, Superseded, Valid};
-    let mut state = started_at(REVOCATION_LEVEL);
+    let mut state = started_at(RELEASE_0_4_LEVEL);
     add(&mut state, 2, NodeRole::Manager);
     add(&mut state, 3, NodeRole::Worker);
     add(&mut state, 4, NodeRole::Worker);

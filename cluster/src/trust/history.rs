@@ -12,7 +12,7 @@ use waxseal_ca::{
 
 use super::{floor, rejoin::known_issuers, root::issuer_rules};
 use crate::{
-    REVOCATION_LEVEL, Record, SigningCa, State, TRUST_LEVEL,
+    RELEASE_0_4_LEVEL, Record, SigningCa, State, TRUST_LEVEL,
     objects::{
         Cluster, ExtendTrustHistory, ManagerKey, Node, NodeRole, PastIssuer, SignedTrust,
         TrustHistory, TrustLink, TrustSummary, TrustedManager, nodes::MemberView,
@@ -265,7 +265,7 @@ pub(crate) fn after_change(old: &Cluster, new: &Cluster) -> Option<TrustHistory>
     let ends_compromise = (has_new_root
         && new.past_roots.last().is_some_and(|root| root.compromised))
         || new.past_issuers.iter().any(is_newly_cut_off);
-    let has_floor = new.feature_level >= REVOCATION_LEVEL;
+    let has_floor = new.feature_level >= RELEASE_0_4_LEVEL;
     if ends_compromise && !has_floor {
         // The history's key was stored next to the leaked key, so its signature proves nothing.
         history.links.clear();

@@ -186,12 +186,12 @@ proptest! {
 
     #[test]
     fn nodes_move_only_forward_and_never_across_a_compromise(events in events()) {
-        check_against_model(REVOCATION_LEVEL - 1, &events);
+        check_against_model(RELEASE_0_4_LEVEL - 1, &events);
     }
 
     #[test]
     fn with_a_floor_nodes_move_only_forward_even_across_a_compromise(events in events()) {
-        check_against_model(REVOCATION_LEVEL, &events);
+        check_against_model(RELEASE_0_4_LEVEL, &events);
     }
 }
 
@@ -210,7 +210,7 @@ fn check_against_model(level: u32, events: &[Event]) {
         ));
         changes += u32::from(happen(&mut state, *event));
         let is_compromise = matches!(event, Event::Rotate { compromised: true });
-        compromises += u32::from(is_compromise && level < REVOCATION_LEVEL);
+        compromises += u32::from(is_compromise && level < RELEASE_0_4_LEVEL);
         let current = held(&state);
         for (seen_changes, seen_compromises, old, replay, forged) in &offline {
             for signed in forged.iter().chain([replay]) {

@@ -140,7 +140,7 @@ pub fn is_revoked(state: &State, node: &Node, now: OffsetDateTime) -> bool {
 /// Returns the cluster's issuers: the current root, the next root during a rotation, and all
 /// previous issuers.
 pub fn known_issuers(cluster: &Cluster) -> Vec<KnownIssuer> {
-    let present = |issuer| KnownIssuer {
+    let current = |issuer| KnownIssuer {
         issuer,
         retired_at: None,
         compromised: false,
@@ -148,7 +148,7 @@ pub fn known_issuers(cluster: &Cluster) -> Vec<KnownIssuer> {
     // If the operator supplied the root, accept only the intermediate that this cluster signs with.
     let cas = [Some(SigningCa::current(cluster)), SigningCa::next(cluster)];
     let in_use = cas.into_iter().flatten().flat_map(|ca| {
-        let issuers = parse_known_issuers(ca.certificate(), present);
+        let issuers = parse_known_issuers(ca.certificate(), current);
         issuers.into_iter().take(1)
     });
     let past = cluster.past_roots.iter().flat_map(|past| {

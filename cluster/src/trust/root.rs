@@ -12,7 +12,7 @@ use super::{
     signing_ca::{SigningCa, signing_certificate},
 };
 use crate::{
-    REVOCATION_LEVEL, TRUST_LEVEL,
+    RELEASE_0_4_LEVEL, TRUST_LEVEL,
     objects::{Cluster, JoinTokens as TokenTexts, PastIssuer, PastRoot, RootCa, RootRotation},
     timestamp,
 };
@@ -62,7 +62,7 @@ fn replace_issuer(
 ) {
     // 1. Abort any rotation, which records that rotation's new root, and install the new issuer.
     abort_rotation(cluster, now);
-    chain_pem.as_bytes().clone_into(&mut cluster.signing_way);
+    chain_pem.as_bytes().clone_into(&mut cluster.issuer_chain);
     // Errors from the previous external CA no longer matter.
     cluster.signer_trouble = None;
     let root = cluster.root_ca.get_or_insert_default();
@@ -115,7 +115,7 @@ pub fn abort_rotation(cluster: &mut Cluster, now: Timestamp) {
 /// Makes the join tokens pin the roots that nodes trust now, and keeps their secrets.
 pub(crate) fn pin_join_tokens(cluster: &mut Cluster) {
     let digest = BundleDigest::of(&cluster.trusted_roots());
-    let has_level = cluster.feature_level >= REVOCATION_LEVEL;
+    let has_level = cluster.feature_level >= RELEASE_0_4_LEVEL;
     let Some(root) = cluster.root_ca.as_mut().filter(|_| has_level) else {
         return;
     };
@@ -253,9 +253,9 @@ fn refused_issuers(cluster: &Cluster) -> Vec<PublicKeyDigest> {
     if keys.is_empty() && cluster.past_roots.is_empty() {
         return keys;
     }
-    let present = key(SigningCa::current(cluster).root);
+    let current = key(SigningCa::current(cluster).root);
     let former = Vec::from_iter(cluster.past_roots.iter().map(|past| key(&past.ca_cert)));
-    if let Some(before) = former.iter().rposition(|past| *past == present) {
+    if let Some(before) = former.iter().rposition(|past| *past == current) {
         keys.extend(former.into_iter().skip(before + 1).flatten());
     }
     // A CA that the cluster uses again is no longer refused.
@@ -341,7 +341,7 @@ pub(crate) fn replace_root(
 /// Replaces a restored CA that can't sign. Records the old CA so that nodes can rejoin.
 pub(crate) fn replace_unusable_root(cluster: &mut Cluster, root: RootCa, now: Timestamp) {
     abort_rotation(cluster, now);
-    let intermediate = std::mem::take(&mut cluster.signing_way);
+    let intermediate = std::mem::take(&mut cluster.issuer_chain);
     if !intermediate.is_empty() {
         record_issuer(cluster, past_issuer(&intermediate, now));
     }
@@ -371,7 +371,7 @@ pub fn finish_rotation(
     let root = new.root_ca.as_mut()?;
     let rotation = root.root_rotation.take()?;
     root.ca_key = rotation.ca_key;
-    let intermediate = std::mem::replace(&mut new.signing_way, rotation.issuer_chain);
+    let intermediate = std::mem::replace(&mut new.issuer_chain, rotation.issuer_chain);
     if !intermediate.is_empty() {
         record_issuer(&mut new, past_issuer(&intermediate, now));
     }

@@ -32,7 +32,7 @@ impl<'a> SigningCa<'a> {
     pub fn current(cluster: &'a Cluster) -> SigningCa<'a> {
         (cluster.root_ca.as_ref()).map_or_else(SigningCa::default, |root| SigningCa {
             root: &root.ca_cert,
-            issuer_chain: &cluster.signing_way,
+            issuer_chain: &cluster.issuer_chain,
             key: &root.ca_key,
         })
     }

@@ -7,7 +7,7 @@ use crate::{
     objects::{Cluster, Node, NodeRole, UnlockShares, names::node_name},
     state::{
         State,
-        feature_level::{REVOCATION_LEVEL, UNLOCK_ROTATION_LEVEL},
+        feature_level::{RELEASE_0_4_LEVEL, UNLOCK_ROTATION_LEVEL},
     },
     trust::peer_unlock,
 };
@@ -45,11 +45,11 @@ pub fn is_on(cluster: &Cluster) -> bool {
 /// Returns `Cluster.key_change_unacknowledged` for a cluster object that replaces `old`.
 pub(crate) fn is_unacknowledged(old: Option<&Cluster>, new: &Cluster) -> bool {
     match old {
-        _ if new.feature_level < REVOCATION_LEVEL => false,
+        _ if new.feature_level < RELEASE_0_4_LEVEL => false,
         None => is_on(new),
         Some(old) if epoch(old) != epoch(new) => true,
         // The lower levels don't record deliveries, but they show that autolock was on.
-        Some(old) if old.feature_level < REVOCATION_LEVEL => !is_on(new) && epoch(new) > 0,
+        Some(old) if old.feature_level < RELEASE_0_4_LEVEL => !is_on(new) && epoch(new) > 0,
         Some(old) => old.key_change_unacknowledged,
     }
 }

@@ -211,6 +211,6 @@ impl Versions<'_> {
 pub(crate) fn can_change(state: &State, task: &Task) -> bool {
     let node = state.node(&task.node_id);
     node.is_some_and(|node| has_plugin(node, PLUGIN_TYPE, PLUGIN_VERSIONS))
-        && (!state.has_safe_secrets()
+        && (!state.supports_safe_rollouts()
             || objects_of(task).all(|object| state.payload(object).is_some()))
 }

@@ -33,6 +33,7 @@ mod position;
 mod reads;
 mod received;
 mod rejection;
+mod reports;
 mod supplied;
 #[cfg(test)]
 mod tests;
@@ -40,7 +41,7 @@ mod unsaved;
 #[cfg(test)]
 mod unsaved_tests;
 
-pub use crate::state::history::present_version;
+pub use crate::state::history::current_version;
 pub use gap::OverwriteBlocker;
 pub(crate) use gap::can_change;
 pub use node::FileWork;

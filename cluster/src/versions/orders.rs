@@ -1,4 +1,4 @@
-//! Tracks orders (requests to update a task's secret and config files) and their results.
+//! Tracks orders (requests to update a task's secret and config files).
 
 use std::collections::BTreeSet;
 
@@ -8,9 +8,8 @@ use super::Versions;
 use crate::{
     PayloadId, VARIABLES_LEVEL, config_ids, is_final, is_waxseal_node,
     objects::{
-        HealthConfig, HeldVersions, ObjectVersion, ReceivedChange, Task, TaskReport, TaskState,
-        TaskStatus, TaskVersions, VersionReport, config_reference::Target, references::payloads_of,
-        timestamps::micros, version_record::Rollout,
+        ObjectVersion, Task, TaskState, TaskVersions, VersionReport, config_reference::Target,
+        references::payloads_of, timestamps::micros, version_record::Rollout,
     },
     observed_state,
     state::{history::FIRST_VERSION, meta::Stamp},
@@ -18,15 +17,6 @@ use crate::{
 
 /// The version number used for data that a task holds but the managers don't have.
 pub const UNKNOWN_VERSION: u64 = 0;
-
-/// A container without a health check usually starts in less time than this.
-const MIN_PROBE_MILLIS: u64 = 1000;
-/// During a start period, Engine 25 and later probe this often by default, not at the interval.
-const START_PROBE_MILLIS: u64 = 5000;
-/// Docker's default interval.
-const DEFAULT_PROBE_MILLIS: u64 = 30_000;
-/// Limits the estimated monitoring period of a slow starter to half an hour.
-const MAX_PROBE_MILLIS: u64 = 300_000;
 
 /// A version of a secret or config as it is sent to a task's node.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -158,10 +148,10 @@ impl<'a> Versions<'a> {
         let objects = objects_of(task).filter(move |object| object.kind == kind);
         objects.flat_map(move |object| {
             let object_id = object.id;
-            let present = self.state.current_version(object);
+            let current = self.state.current_version(object);
             let wanted = wanted_version(task, object_id);
             let is_copied = kind == Kind::Config && self.sends_config_copies(&task.node_id);
-            let own = (wanted != present || is_copied).then(|| SentVersion {
+            let own = (wanted != current || is_copied).then(|| SentVersion {
                 object_id,
                 sent_id: format!("{object_id}.{}", task.id),
                 version: wanted,
@@ -169,7 +159,7 @@ impl<'a> Versions<'a> {
             let shared = SentVersion {
                 object_id,
                 sent_id: object_id.to_owned(),
-                version: present,
+                version: current,
             };
             own.into_iter().chain([shared])
         })
@@ -244,7 +234,7 @@ impl<'a> Versions<'a> {
             {
                 Some(history) => history
                     .version(history.valid_from)
-                    .map_or(history.present, |version| version.number),
+                    .map_or(history.current, |version| version.number),
                 None => wanted,
             }
         })
@@ -286,7 +276,7 @@ impl<'a> Versions<'a> {
             versions,
             ..TaskVersions::default()
         };
-        if self.state.has_safe_secrets() {
+        if self.state.supports_safe_rollouts() {
             order.predecessor_exit = planned.predecessor_exit;
         }
         if self.state.records_version_history() {
@@ -321,32 +311,6 @@ impl<'a> Versions<'a> {
         order
     }
 
-    /// Estimates how long an image's health check can take to fail, if the node can't report it.
-    /// The estimate is ignored if the image has a digest and the leader can read it.
-    ///
-    /// An engine reports a container as running after its first successful probe, so a slow start
-    /// reveals the interval. The estimate assumes three retries and a timeout equal to the
-    /// interval, as in Docker's defaults.
-    pub(crate) fn estimate_health_check(self, task: &Task, status: &mut TaskStatus) {
-        let declared = task.spec().container().healthcheck.as_ref();
-        if (observed_state(task), status.state()) == (TaskState::Starting, TaskState::Running)
-            && self.state.has_safe_secrets()
-            && self.has_safe_version(task)
-            && declared.is_none_or(|check| *check == HealthConfig::default())
-            && !super::can_change(self.state, task)
-            && let Some(began) = &task.status().timestamp
-            && let Some(ended) = &status.timestamp
-            && let millis @ MIN_PROBE_MILLIS.. = micros(ended).saturating_sub(micros(began)) / 1000
-        {
-            let report = status.contents.get_or_insert_default();
-            let interval = match millis {
-                ..START_PROBE_MILLIS => millis,
-                _ => millis.clamp(DEFAULT_PROBE_MILLIS, MAX_PROBE_MILLIS),
-            };
-            report.health_check_millis = 6 * interval;
-        }
-    }
-
     /// Returns true if one of the versions that a task should have belongs to a safe rollout.
     pub(super) fn has_safe_version(self, task: &Task) -> bool {
         objects_of(task).any(|object| {
@@ -355,90 +319,5 @@ impl<'a> Versions<'a> {
                 .and_then(|history| history.version(wanted_version(task, object.id)))
                 .is_some_and(|version| version.rollout() != Rollout::Immediate)
         })
-    }
-
-    /// Prepares a node's report for the log. Below feature level 15, the managers can't record that
-    /// a task's files are unverified, which matters after a rollback. They record the rolled-back
-    /// objects' versions as unknown instead.
-    pub fn adapt_report(self, mut report: TaskReport) -> TaskReport {
-        let contents = report.status.as_mut().and_then(|it| it.contents.as_mut());
-        if let Some(contents) = contents.filter(|it| it.is_unverified && it.impossible)
-            && !self.state.has_safe_secrets()
-            && let Some(task) = self.state.task(&report.task_id)
-        {
-            let versions = list_versions(task, |object| match self.state.history(object) {
-                Some(history) if history.last > wanted_version(task, object.id) => UNKNOWN_VERSION,
-                _ => (contents.held.as_ref()).map_or_else(
-                    || held_version(task, object.id),
-                    |held| version_in(&held.versions, object.id),
-                ),
-            });
-            contents.held = Some(HeldVersions { versions });
-        }
-        report
-    }
-
-    /// Strips anything from a node's report that doesn't apply to the task or the feature level.
-    pub(crate) fn sanitize_report(self, task: &Task, status: &mut TaskStatus) {
-        let has_cause = match status.state() {
-            TaskState::Complete => self.state.has_safe_secrets(),
-            TaskState::Failed | TaskState::Rejected => self.state.records_evidence(),
-            _ => false,
-        };
-        if !has_cause {
-            status.exit_health = 0;
-        }
-        let Some(report) = &mut status.contents else {
-            return;
-        };
-        if !self.state.records_version_history() {
-            (report.attempt, report.checked) = (0, 0);
-            (report.impossible, report.held, report.arriving) = (false, None, None);
-        }
-        if !self.state.has_safe_secrets() {
-            (report.health_check_millis, report.is_unverified) = (0, false);
-        }
-        self.sanitize_reads(task, report);
-        for listed in [&mut report.held, &mut report.arriving]
-            .into_iter()
-            .flatten()
-        {
-            listed.versions = list_versions(task, |object| version_in(&listed.versions, object.id));
-        }
-    }
-
-    /// Records the version changes that a node confirmed, so that failures can be traced to them.
-    pub(crate) fn record_received(self, old: &Task, new: &mut Task, stamp: &Stamp) {
-        if new.contents.is_none() || !self.state.records_version_history() {
-            return;
-        }
-        let changed = objects_of(old).map(|object| (object.id, held_version(old, object.id)));
-        let changed = changed.filter(|(id, previous)| *previous != held_version(new, id));
-        let changed: BTreeSet<_> = changed.collect();
-        let confirms = is_confirmed(new) && !is_confirmed(old);
-        let order = new.contents.get_or_insert_default();
-        // For a task that starts with new versions, the change is relative to its predecessor.
-        let precedes_start = order.precedes_start;
-        for (id, previous) in changed.into_iter().filter(|_| !precedes_start) {
-            order.received.retain(|change| change.object_id != id);
-            let history = objects_of(old)
-                .find(|object| object.id == id)
-                .and_then(|object| self.state.history(object));
-            order.received.push(ReceivedChange {
-                last_read: self
-                    .state
-                    .version_before_unread(old, PayloadId::secret(id))
-                    .unwrap_or(0),
-                interrupts_trial: history
-                    .and_then(|history| history.version(previous))
-                    .is_some_and(|version| version.trials.contains(&old.service_id)),
-                object_id: id.to_owned(),
-                previous,
-                at: Some(stamp.time),
-            });
-        }
-        if confirms {
-            order.confirmed_at = Some(stamp.time);
-        }
     }
 }

@@ -2,7 +2,7 @@
 
 use super::{Versions, held_version, objects_of, report_of};
 use crate::{
-    PayloadId, REVOCATION_LEVEL,
+    PayloadId, RELEASE_0_4_LEVEL,
     objects::{NodeState, ReadState, Task, TaskStatus, VersionReport, nodes::node_state},
     state::feature_level::reported_feature_level,
 };
@@ -16,7 +16,7 @@ impl Versions<'_> {
         // A node that is offline or was downgraded wouldn't report a read.
         let is_watched = self.state.node(&task.node_id).is_some_and(|node| {
             node_state(node) == NodeState::Ready
-                && reported_feature_level(node) >= Some(REVOCATION_LEVEL)
+                && reported_feature_level(node) >= Some(RELEASE_0_4_LEVEL)
         });
         match read.map(|read| read.state()) {
             Some(ReadState::Read) => ReadState::Read,
@@ -38,7 +38,7 @@ impl Versions<'_> {
     /// Keeps at most one read for each of the task's objects.
     pub(super) fn sanitize_reads(self, task: &Task, report: &mut VersionReport) {
         let is_known = |id: &str| objects_of(task).any(|object| object.id == id);
-        let is_stored = self.state.feature_level() >= REVOCATION_LEVEL;
+        let is_stored = self.state.feature_level() >= RELEASE_0_4_LEVEL;
         let reads = &mut report.reads;
         reads.retain(|read| is_stored && is_known(&read.object_id));
         reads.sort_by(|one, other| one.object_id.cmp(&other.object_id));
@@ -52,7 +52,7 @@ impl Versions<'_> {
             status.contents.get_or_insert_default().reads.clear();
             status
         };
-        self.state.feature_level() >= REVOCATION_LEVEL
+        self.state.feature_level() >= RELEASE_0_4_LEVEL
             && old.state == new.state
             && without_reads(old) == without_reads(new)
     }

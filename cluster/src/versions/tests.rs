@@ -3,7 +3,7 @@
 
 use super::*;
 use crate::{
-    PayloadId, REVOCATION_LEVEL, Refusal, State,
+    PayloadId, RELEASE_0_4_LEVEL, Refusal, State,
     objects::{
         ChangeVersions, Cluster, CreateNode, Node, NodeRole, NodeState, OrderVersions,
         PluginDescription, ReadState, ReportTasks, SecretSpec, Task, TaskReport, TaskState,
@@ -325,10 +325,10 @@ fn set_worker(state: &mut State, node_state: NodeState, level: u32) {
 #[test]
 fn a_value_is_unread_only_while_its_node_would_report_a_read() {
     let mut state = with_running_service();
-    set_level(&mut state, REVOCATION_LEVEL);
+    set_level(&mut state, RELEASE_0_4_LEVEL);
     change(&mut state, Change::Data("new".into())).unwrap();
     let report = deliver(&mut state);
-    let (ready, level) = (NodeState::Ready, REVOCATION_LEVEL);
+    let (ready, level) = (NodeState::Ready, RELEASE_0_4_LEVEL);
     for (version, reported, node, level, expected) in [
         (2, ReadState::Unread, ready, level, ReadState::Unread),
         (2, ReadState::Unread, ready, level - 1, ReadState::Unknown),
@@ -352,7 +352,7 @@ fn a_value_is_unread_only_while_its_node_would_report_a_read() {
 
 #[test]
 fn a_read_changes_nothing_else_and_needs_level_17() {
-    for (level, stored) in [(REVOCATION_LEVEL - 1, 0), (REVOCATION_LEVEL, 1)] {
+    for (level, stored) in [(RELEASE_0_4_LEVEL - 1, 0), (RELEASE_0_4_LEVEL, 1)] {
         let mut state = with_running_service();
         set_level(&mut state, level);
         change(&mut state, Change::Data("new".into())).unwrap();

@@ -200,7 +200,7 @@ impl<'a> UnsavedValues<'a> {
         let current = self
             .state
             .full_history(PayloadId::new(held.kind(), id))?
-            .present;
+            .current;
         self.saved_version(held)
             .filter(|&version| version != current)
     }
@@ -210,7 +210,7 @@ impl<'a> UnsavedValues<'a> {
         let id = self.state.payload_id(held.kind(), &held.name)?;
         let history = self.state.full_history(PayloadId::new(held.kind(), id))?;
         let numbers = history.versions.iter().rev().map(|version| version.number);
-        std::iter::once(history.present)
+        std::iter::once(history.current)
             .chain(numbers)
             .find(|&number| self.version_matches(id, number, held))
     }
@@ -263,7 +263,7 @@ impl<'a> UnsavedValues<'a> {
             .full_history(PayloadId::secret(id))
             .unwrap_or_default();
         let created_at = history
-            .version(history.present)
+            .version(history.current)
             .and_then(|version| version.created_at);
         self.is_after_recovery(node_id, created_at)
             && (self.state.secret(id).zip(self.state.secret_payload(id)))

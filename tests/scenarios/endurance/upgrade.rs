@@ -11,7 +11,7 @@ use std::{
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 use waxseal_cluster::{
-    ACCESS_LEVEL, FEATURE_LEVEL, IDENTITY_LEVEL, REVOCATION_LEVEL, TRUST_LEVEL,
+    ACCESS_LEVEL, FEATURE_LEVEL, IDENTITY_LEVEL, RELEASE_0_4_LEVEL, TRUST_LEVEL,
     feature_level_plugin,
 };
 use waxseal_tests::{
@@ -278,7 +278,7 @@ impl<'a> Cluster<'a> {
             }
             let is_early = self.old_level < TRUST_LEVEL && has_file(node, HISTORY);
             ensure!(!is_early, "the history started too early");
-            let is_early = self.old_level < REVOCATION_LEVEL && has_file(node, FLOOR);
+            let is_early = self.old_level < RELEASE_0_4_LEVEL && has_file(node, FLOOR);
             ensure!(!is_early, "the floor was set too early");
             let name = format!("mixed{}-{index}", self.secret_version);
             create_reader(node, &name, "--network front --endpoint-mode dnsrr bb:1")?;

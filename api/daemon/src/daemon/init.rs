@@ -327,7 +327,7 @@ fn cluster_object(
         spec,
         unlock_key: unlock_key.map(|key| key.expose_bytes().to_vec()),
     });
-    cluster.signing_way = authority.issuer_chain_pem().as_bytes().to_vec();
+    cluster.issuer_chain = authority.issuer_chain_pem().as_bytes().to_vec();
     cluster
         .default_addr_pool
         .clone_from(&request.default_addr_pool);

@@ -30,9 +30,9 @@ pub(crate) fn encode(below: &BundleDigest, rules: &IssuerRules) -> String {
     text + END + "\n"
 }
 
-/// Decodes the rules, or returns `None` if the text is malformed. If `present` is given and the
+/// Decodes the rules, or returns `None` if the text is malformed. If `current` is given and the
 /// rules were saved for other roots, only the `refused` entries apply.
-pub(crate) fn decode(text: &str, present: Option<&BundleDigest>) -> Option<IssuerRules> {
+pub(crate) fn decode(text: &str, current: Option<&BundleDigest>) -> Option<IssuerRules> {
     let mut lines = text.strip_suffix('\n')?.split('\n');
     if lines.next() != Some(FORMAT) || lines.next_back() != Some(END) {
         return None;
@@ -48,7 +48,7 @@ pub(crate) fn decode(text: &str, present: Option<&BundleDigest>) -> Option<Issue
     }
     rules.only = rules
         .only
-        .filter(|_| present.is_none_or(|digest| below.as_bytes() == digest.as_bytes()));
+        .filter(|_| current.is_none_or(|digest| below.as_bytes() == digest.as_bytes()));
     Some(rules)
 }
 

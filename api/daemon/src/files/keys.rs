@@ -309,16 +309,16 @@ impl Keys {
                     .ok_or(error)
             })
         };
-        let present = load(CERTIFICATE);
-        if present.is_ok() {
-            return present;
+        let current = load(CERTIFICATE);
+        if current.is_ok() {
+            return current;
         }
         match load(NEXT_CERTIFICATE) {
             Ok(credentials) => {
                 self.rename_next()?;
                 Ok(credentials)
             }
-            Err(_) => present,
+            Err(_) => current,
         }
     }
 
@@ -652,8 +652,8 @@ fn read_issuers(dir: &Path, trust: &TrustBundle) -> Result<IssuerRules, KeysErro
         Some(text) => {
             // A node with a trust history keeps its allowlist when the root changes, because it can
             // always fetch a newer one. Without a history, an outdated list would lock it out.
-            let present = (!dir.join(CHECKPOINT).exists()).then(|| trust.digest());
-            issuer_rules::decode(&text, present.as_ref()).ok_or(KeysError::Issuers { path })
+            let current = (!dir.join(CHECKPOINT).exists()).then(|| trust.digest());
+            issuer_rules::decode(&text, current.as_ref()).ok_or(KeysError::Issuers { path })
         }
         None => Ok(IssuerRules::default()),
     }

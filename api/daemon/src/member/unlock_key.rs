@@ -61,7 +61,7 @@ impl LocalManager {
         let former = keys.unlock_key().map(UnlockKey::duplicate);
         keys.follow(unlock)?;
         // Keep the previous key only if it must later be removed from an unlock key store.
-        let has_stores = self.context.config.live.borrow().unlock.ways().count() > 0;
+        let has_stores = self.context.config.live.borrow().unlock.methods().count() > 0;
         if let Some(former) = former.filter(|_| has_stores) {
             self.stores.retire(former);
         }

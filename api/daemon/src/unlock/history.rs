@@ -60,9 +60,9 @@ impl UnlockHistory {
 pub(crate) fn encode(entries: &[Unlocked]) -> String {
     let mut text = format!("{FIRST_LINE}\n");
     for entry in entries {
-        let way = entry.way.replace(' ', "-");
+        let method = entry.method.replace(' ', "-");
         let line = format!(
-            "{} {way} {}\n",
+            "{} {method} {}\n",
             entry.at.unix_timestamp(),
             peer_text(&entry.from)
         );
@@ -78,7 +78,7 @@ pub(crate) fn decode(text: &str) -> Option<Vec<Unlocked>> {
         let seconds = parts.next()?.parse().ok()?;
         Some(Unlocked {
             at: OffsetDateTime::from_unix_timestamp(seconds).ok()?,
-            way: parts.next()?.replace('-', " "),
+            method: parts.next()?.replace('-', " "),
             from: parts.next()?.to_owned(),
         })
     };
@@ -95,7 +95,7 @@ mod tests {
     fn entry(seconds: i64) -> Unlocked {
         Unlocked {
             at: OffsetDateTime::from_unix_timestamp(seconds).unwrap(),
-            way: "key file".to_owned(),
+            method: "key file".to_owned(),
             from: "/etc/unlock key\n".to_owned(),
         }
     }
@@ -113,7 +113,7 @@ mod tests {
         assert_eq!(again[0].at.unix_timestamp(), 50);
         let last = again.last().unwrap();
         assert_eq!(
-            (last.way.as_str(), last.from.as_str()),
+            (last.method.as_str(), last.from.as_str()),
             ("key file", "/etc/unlock key\\n")
         );
     }

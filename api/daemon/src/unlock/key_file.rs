@@ -128,7 +128,7 @@ impl KeyLocation {
         };
         let bytes = read_private(path, FORBIDDEN_FILE_MODE)?;
         match SavedKeys::parse(&bytes) {
-            Ok(present) if !present.is_bare() => return Ok(false),
+            Ok(current) if !current.is_bare() => return Ok(false),
             Ok(_) | Err(SavedKeysError::Empty) => {}
             Err(source) => {
                 let path = path.clone();

@@ -50,20 +50,20 @@ pub(crate) struct UnlockMethodStates {
 
 impl UnlockMethodStates {
     /// Sets or clears a method's problem. Returns true if it changed.
-    pub(crate) fn set(&self, way: UnlockMethod, problem: Option<String>) -> bool {
+    pub(crate) fn set(&self, method: UnlockMethod, problem: Option<String>) -> bool {
         let mut problems = self.problems.lock();
         match problem {
-            None => problems.remove(&way).is_some(),
-            Some(problem) if problems.get(&way) == Some(&problem) => false,
+            None => problems.remove(&method).is_some(),
+            Some(problem) if problems.get(&method) == Some(&problem) => false,
             Some(problem) => {
-                problems.insert(way, problem);
+                problems.insert(method, problem);
                 true
             }
         }
     }
 
-    pub(crate) fn problem(&self, way: UnlockMethod) -> Option<String> {
-        self.problems.lock().get(&way).cloned()
+    pub(crate) fn problem(&self, method: UnlockMethod) -> Option<String> {
+        self.problems.lock().get(&method).cloned()
     }
 
     pub(crate) fn set_sealed(&self, is_sealed: bool) {

@@ -21,15 +21,15 @@ pub struct UnlockSettings {
 
 impl UnlockSettings {
     /// Returns the enabled methods.
-    pub(crate) fn ways(&self) -> impl Iterator<Item = UnlockMethod> + use<> {
+    pub(crate) fn methods(&self) -> impl Iterator<Item = UnlockMethod> + use<> {
         let file = self.key_file.is_some().then_some(UnlockMethod::KeyFile);
         let command = self.command.is_some().then_some(UnlockMethod::Command);
         file.into_iter().chain(command)
     }
 
     /// Describes a method's key source and the protection that it offers.
-    pub(crate) fn describe(&self, way: UnlockMethod) -> Option<(String, &'static str)> {
-        match way {
+    pub(crate) fn describe(&self, method: UnlockMethod) -> Option<(String, &'static str)> {
+        match method {
             UnlockMethod::KeyFile => {
                 let place = self.key_file.as_ref()?;
                 Some((format!("the key in {place}"), place.protection()))
@@ -46,8 +46,8 @@ impl UnlockSettings {
     }
 
     /// Fetches the keys that an unlock method currently provides.
-    pub(crate) async fn fetch(&self, way: UnlockMethod) -> Result<Vec<UnlockKey>, String> {
-        match (way, &self.key_file, &self.command) {
+    pub(crate) async fn fetch(&self, method: UnlockMethod) -> Result<Vec<UnlockKey>, String> {
+        match (method, &self.key_file, &self.command) {
             (UnlockMethod::KeyFile, Some(place), _) => {
                 // The file may be on a network file system that hangs.
                 let place = place.clone();
@@ -67,11 +67,11 @@ impl UnlockSettings {
     }
 
     /// Returns the message for a method that provides a wrong or outdated key.
-    pub(crate) fn outdated(&self, way: UnlockMethod, is_locked: bool) -> String {
+    pub(crate) fn outdated(&self, method: UnlockMethod, is_locked: bool) -> String {
         let from = self
-            .describe(way)
+            .describe(method)
             .map_or_else(String::new, |(from, _)| from);
-        let remedy = self.renewal_hint(way);
+        let remedy = self.renewal_hint(method);
         if is_locked {
             format!(
                 "{from} does not unlock this manager, possibly because the unlock key was \
@@ -87,9 +87,9 @@ impl UnlockSettings {
     }
 
     /// Returns advice on how to update a method with the current key.
-    fn renewal_hint(&self, way: UnlockMethod) -> String {
-        match (way, &self.key_file) {
-            _ if self.save_command.is_some() && !self.is_file(way) => {
+    fn renewal_hint(&self, method: UnlockMethod) -> String {
+        match (method, &self.key_file) {
+            _ if self.save_command.is_some() && !self.is_file(method) => {
                 "the daemon will run its save command to store the current key".to_owned()
             }
             (UnlockMethod::KeyFile, Some(KeyLocation::File(path))) => format!(
@@ -108,7 +108,7 @@ impl UnlockSettings {
         }
     }
 
-    fn is_file(&self, way: UnlockMethod) -> bool {
-        way == UnlockMethod::KeyFile && matches!(self.key_file, Some(KeyLocation::File(_)))
+    fn is_file(&self, method: UnlockMethod) -> bool {
+        method == UnlockMethod::KeyFile && matches!(self.key_file, Some(KeyLocation::File(_)))
     }
 }

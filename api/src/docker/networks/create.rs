@@ -203,11 +203,11 @@ fn check_name_unused(state: &State, name: &str) -> Result<(), ApiError> {
 fn check_conflicts(state: &State, network: &Network) -> Result<(), ApiError> {
     if network.spec().ingress
         && !network.spec().attachable
-        && let Some(present) = state.ingress_network()
+        && let Some(current) = state.ingress_network()
     {
         return Err(ApiError::rpc(
             Code::AlreadyExists,
-            format!("ingress network ({}) is already present", present.id),
+            format!("ingress network ({}) is already present", current.id),
         ));
     }
     Ok(state.check_network(network)?)

@@ -85,11 +85,11 @@ pub(super) async fn update(
     }
     validate_cluster_spec(&spec)?;
     // 4. Reject the update if the cluster's settings changed since the client or step 2 read them.
-    let present = api.read(move |state| state.cluster_version_to_replace(read));
+    let current = api.read(move |state| state.cluster_version_to_replace(read));
     let expected_version = version_of(old.meta.as_ref());
     // If a rotation request is sent twice, the second must not replace the new token or key.
     let is_outdated = rotate.is_any() && read != expected_version;
-    if is_outdated || present.await? != Some(expected_version) {
+    if is_outdated || current.await? != Some(expected_version) {
         return Err(Refusal::Stale.into());
     }
     let wanted = parse_requested_ca(&cert, &key, forced)?;

@@ -312,6 +312,6 @@ fn confirm_keys(cluster: &Arc<FakeCluster>) -> u64 {
 fn newest_key(cluster: &Arc<FakeCluster>) -> u64 {
     cluster.look(|state| {
         let keys = state.cluster().unwrap().network_keys.as_ref().unwrap();
-        keys.present().unwrap().time
+        keys.current().unwrap().time
     })
 }

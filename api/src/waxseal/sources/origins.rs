@@ -286,7 +286,7 @@ fn outcome(
         version: if error.is_empty() {
             report.version
         } else {
-            waxseal_cluster::present_version(secret.history.as_deref())
+            waxseal_cluster::current_version(secret.history.as_deref())
         },
         error,
     }

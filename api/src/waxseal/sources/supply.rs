@@ -186,7 +186,12 @@ async fn fetch_value(
     mut fetch: Fetch,
     origin: &mut SecretOrigin,
 ) -> Result<Vec<u8>, ApiError> {
-    let read = api.read(|state| (state.known_revisions(&fetch), state.has_safe_secrets()));
+    let read = api.read(|state| {
+        (
+            state.known_revisions(&fetch),
+            state.supports_safe_rollouts(),
+        )
+    });
     let (known, records_revisions) = read.await?;
     fetch.known = known;
     let error = match api.store.fetch_secret(&fetch).await? {

@@ -343,7 +343,7 @@ fn versions(
     let current = history
         .versions
         .iter_mut()
-        .find(|kept| kept.number == history.present);
+        .find(|kept| kept.number == history.current);
     if let Some(current) = current.filter(|current| !current.is_rejected())
         && let Some((problem, cause)) = pending_rejection(state, object)
     {
@@ -383,7 +383,7 @@ fn versions(
     let status = rollout_status(state, object, now, |task| scope.sees::<Task>(state, task));
     Some(Versions {
         name: name_of(state, PayloadId::new(kind, &id)),
-        version: history.present,
+        version: history.current,
         changed_since_recovery: state
             .versions()
             .has_changed_since_gap(PayloadId::new(kind, &id)),

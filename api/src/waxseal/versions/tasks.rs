@@ -165,7 +165,7 @@ fn explain_pause(state: &State, task: &Task) -> String {
         let current = history
             .versions
             .iter()
-            .find(|kept| kept.number == history.present)?;
+            .find(|kept| kept.number == history.current)?;
         let (name, version) = (name_of(state, object), current.number);
         (!current.problem.is_empty() && held_version(task, object.id) != version).then(|| {
             format!(

@@ -180,13 +180,13 @@ pub enum Change {
 
 impl Change {
     /// Returns the chain of the CA that signs after this change, from the signer to the root.
-    pub fn cert_pem(&self, present: &CurrentCa<'_>) -> Vec<u8> {
+    pub fn cert_pem(&self, current: &CurrentCa<'_>) -> Vec<u8> {
         match self {
-            Change::Nothing => [present.issuer_chain_pem, present.cert_pem].concat(),
+            Change::Nothing => [current.issuer_chain_pem, current.cert_pem].concat(),
             Change::KeepRoot {
                 issuer_chain_pem, ..
-            } => [issuer_chain_pem.as_bytes(), present.cert_pem].concat(),
-            Change::Continue { .. } => present.target_pem.unwrap_or_default().to_vec(),
+            } => [issuer_chain_pem.as_bytes(), current.cert_pem].concat(),
+            Change::Continue { .. } => current.target_pem.unwrap_or_default().to_vec(),
             Change::Rotate(new) => new.cert_pem.clone().into_bytes(),
             Change::RotateOnceSigned(new) => new.root.cert_pem.clone().into_bytes(),
         }
@@ -194,14 +194,14 @@ impl Change {
 
     /// Returns whether managers of all versions support the CA. Managers below feature level 6
     /// support fewer kinds of roots.
-    pub fn old_managers_support(&self, present: &CurrentCa<'_>) -> bool {
+    pub fn old_managers_support(&self, current: &CurrentCa<'_>) -> bool {
         let key = match self {
             Change::Nothing => return true,
             Change::KeepRoot { key_pem, .. } | Change::Continue { key_pem } => key_pem,
             Change::Rotate(new) => &new.key_pem,
             Change::RotateOnceSigned(new) => &new.root.key_pem,
         };
-        old_managers_support(&self.cert_pem(present), !key.is_empty())
+        old_managers_support(&self.cert_pem(current), !key.is_empty())
     }
 }
 
@@ -268,29 +268,29 @@ impl UnsignedRoot {
 /// # Errors
 /// Returns a [`ChangeRefusal`] if the change isn't possible.
 pub fn decide_change(
-    present: &CurrentCa<'_>,
+    current: &CurrentCa<'_>,
     wanted: &RequestedCa,
     now: OffsetDateTime,
 ) -> Result<Change, ChangeRefusal> {
-    let trust = TrustBundle::from_pem(present.cert_pem, now);
+    let trust = TrustBundle::from_pem(current.cert_pem, now);
     let has_expired = matches!(trust, Err(TrustError::Expired { .. }));
     // 1. A routine rotation must not take the cluster out of the operator's PKI.
     if wanted.cert_pem.is_empty() {
-        if wanted.forced == present.forced {
+        if wanted.forced == current.forced {
             return Ok(Change::Nothing);
         }
-        let next = present
+        let next = current
             .target_pem
             .and_then(|pem| IssuerInfo::all_from_pem(pem).ok());
         let has_intermediate =
-            !present.issuer_chain_pem.is_empty() || next.is_some_and(|chain| chain.len() > 1);
+            !current.issuer_chain_pem.is_empty() || next.is_some_and(|chain| chain.len() > 1);
         if has_intermediate && !has_expired {
             return Err(ChangeRefusal::RootIsOffline);
         }
     }
     // 2. Check that the CA is usable. A root that is already trusted may stay until it expires.
     let mut new = wanted.check(now)?;
-    let keeps_root = import::same_certificates(new.root_pem().as_bytes(), present.cert_pem);
+    let keeps_root = import::same_certificates(new.root_pem().as_bytes(), current.cert_pem);
     let chain = new.issuer_chain_pem();
     check_lifetime(
         if keeps_root && !chain.is_empty() {
@@ -309,7 +309,7 @@ pub fn decide_change(
     }
     // 4. Requesting the target of the rotation in progress continues that rotation.
     let is_new = |target: &[u8]| import::same_certificates(target, new.cert_pem.as_bytes());
-    if present.target_pem.is_some_and(is_new) {
+    if current.target_pem.is_some_and(is_new) {
         let key_pem = new.key_pem;
         return Ok(Change::Continue { key_pem });
     }
@@ -318,12 +318,12 @@ pub fn decide_change(
     };
     // 5. The managers tell from a certificate's issuer key whether its node has renewed.
     let signer = |pem: &[u8]| IssuerInfo::all_from_pem(pem).ok()?.into_iter().next();
-    let signers = signer(&Change::Nothing.cert_pem(present)).zip(signer(new.cert_pem.as_bytes()));
+    let signers = signer(&Change::Nothing.cert_pem(current)).zip(signer(new.cert_pem.as_bytes()));
     if signers.is_some_and(|(old, new)| old != new && old.public_key_der == new.public_key_der) {
         return Err(ChangeRefusal::SameKey);
     }
     // 6. Cross-sign the new root if possible.
-    if present.key_pem.is_empty() {
+    if current.key_pem.is_empty() {
         if let Some((request, info)) =
             request_cross_signature(&trust, &new, wanted.assumes_key, now)
         {
@@ -334,7 +334,7 @@ pub fn decide_change(
             })));
         }
     } else {
-        new.cross_signed_pem = cross_sign(present, &trust, &new, now).unwrap_or_default();
+        new.cross_signed_pem = cross_sign(current, &trust, &new, now).unwrap_or_default();
     }
     Ok(Change::Rotate(Box::new(new)))
 }
@@ -361,12 +361,12 @@ fn check_lifetime(cert_pem: &str, now: OffsetDateTime) -> Result<(), ChangeRefus
 /// Returns the new root as the current root signs it. Returns `None` if the cluster doesn't have
 /// that root's key, or if some nodes would reject the longer chain.
 fn cross_sign(
-    present: &CurrentCa<'_>,
+    current: &CurrentCa<'_>,
     trust: &TrustBundle,
     new: &NewRoot,
     now: OffsetDateTime,
 ) -> Option<String> {
-    let old = RootAuthority::from_pem(present.cert_pem, present.key_pem, now).ok()?;
+    let old = RootAuthority::from_pem(current.cert_pem, current.key_pem, now).ok()?;
     let root = TrustBundle::from_pem(new.root_pem().as_bytes(), now).ok()?;
     let cross_signed = old.cross_sign(&root, now).ok()?;
     let chain = [new.issuer_chain_pem(), &cross_signed, old.cert_pem()].concat();
@@ -409,16 +409,16 @@ mod tests {
         RootAuthority::generate(NOW).unwrap()
     }
 
-    struct PresentRoot {
+    struct CurrentRoot {
         root: RootAuthority,
         key: zeroize::Zeroizing<String>,
     }
 
-    impl PresentRoot {
-        fn new() -> PresentRoot {
+    impl CurrentRoot {
+        fn new() -> CurrentRoot {
             let root = generated();
             let key = root.key_pem();
-            PresentRoot { root, key }
+            CurrentRoot { root, key }
         }
 
         fn decide(
@@ -428,7 +428,7 @@ mod tests {
             key: &str,
             forced: u64,
         ) -> Result<Change, ChangeRefusal> {
-            let present = CurrentCa {
+            let current = CurrentCa {
                 cert_pem: self.root.cert_pem().as_bytes(),
                 key_pem: self.key.as_bytes(),
                 issuer_chain_pem: b"",
@@ -436,7 +436,7 @@ mod tests {
                 forced: 7,
             };
             let wanted = RequestedCa::read(cert.as_bytes(), key.as_bytes(), forced)?;
-            decide_change(&present, &wanted, NOW)
+            decide_change(&current, &wanted, NOW)
         }
 
         fn refusal(&self, cert: &str, key: &str) -> String {
@@ -449,13 +449,13 @@ mod tests {
 
     #[test]
     fn a_root_with_constraints_is_refused_if_the_rotation_could_not_end() {
-        let present = PresentRoot::new();
+        let current = CurrentRoot::new();
         let made = |change: fn(&mut rcgen::CertificateParams)| {
             let key = rcgen::KeyPair::generate().unwrap();
             let mut params = foreign_params(Duration::from_secs(3_000 * 86_400));
             change(&mut params);
             let root = params.self_signed(&key).unwrap();
-            present.decide(None, &root.pem(), &key.serialize_pem(), 0)
+            current.decide(None, &root.pem(), &key.serialize_pem(), 0)
         };
         let uses = made(|params| {
             params.extended_key_usages = vec![rcgen::ExtendedKeyUsagePurpose::ServerAuth];
@@ -475,40 +475,40 @@ mod tests {
 
     #[test]
     fn refusals_have_the_texts_of_swarmkit() {
-        let (present, new, other) = (PresentRoot::new(), generated(), generated());
+        let (current, new, other) = (CurrentRoot::new(), generated(), generated());
         let (cert, key) = (new.cert_pem(), new.key_pem());
         assert_eq!(
-            present.refusal("", &key),
+            current.refusal("", &key),
             "if a signing CA key is provided, the signing CA cert must also be provided"
         );
         assert_eq!(
-            present.refusal(&key, cert),
+            current.refusal(&key, cert),
             "invalid root certificates: {\"code\":1003,\"message\":\"Failed to parse certificate\"}; \
              it contains a private key instead of a certificate; provide the certificate file"
         );
         assert_eq!(
-            present.refusal("x", ""),
+            current.refusal("x", ""),
             "could not parse the desired CA certificate; it is not in PEM format; convert a PKCS#12 \
              file (.pfx, .p12) with `openssl pkcs12 -nodes -in FILE -out NEW`, or any other \
              format with `openssl x509` or `openssl pkey`"
         );
         assert_eq!(
-            present.refusal(&format!("{cert}{}", other.cert_pem()), &key),
+            current.refusal(&format!("{cert}{}", other.cert_pem()), &key),
             "the desired CA certificate cannot contain multiple certificates"
         );
         assert_eq!(
-            present.refusal(cert, &other.key_pem()),
+            current.refusal(cert, &other.key_pem()),
             "certificate key mismatch"
         );
         let short = foreign_root(Duration::from_secs(86_400));
         assert_eq!(
-            present.refusal(short.cert_pem(), &short.key_pem()),
+            current.refusal(short.cert_pem(), &short.key_pem()),
             "CA certificate expires too soon"
         );
         let encrypted =
             "-----BEGIN ENCRYPTED PRIVATE KEY-----\nAAAA\n-----END ENCRYPTED PRIVATE KEY-----\n";
         assert_eq!(
-            present.refusal(cert, encrypted),
+            current.refusal(cert, encrypted),
             "malformed private key: {\"code\":2100,\"message\":\"Private key is encrypted.\"}; the \
              private key is encrypted; create an unencrypted copy with `openssl pkey -in FILE \
               -out NEW`, use that copy, and delete it afterward"
@@ -517,15 +517,15 @@ mod tests {
 
     #[test]
     fn another_certificate_for_the_same_key_is_refused() {
-        let present = PresentRoot::new();
-        let key = rcgen::KeyPair::from_pem(&present.key).unwrap();
+        let current = CurrentRoot::new();
+        let key = rcgen::KeyPair::from_pem(&current.key).unwrap();
         let mut params = crate::test_roots::foreign_params(Duration::from_secs(2 * 365 * 86_400));
         params
             .distinguished_name
             .push(rcgen::DnType::OrganizationName, "again");
         let again = params.self_signed(&key).unwrap().pem();
         assert_eq!(
-            present.refusal(&again, &present.key),
+            current.refusal(&again, &current.key),
             "Cannot update to a cert with an identical key"
         );
     }
@@ -535,7 +535,7 @@ mod tests {
         let (root, other) = (generated(), generated());
         let chain = [other.cert_pem(), root.cert_pem()].concat();
         for (issuer_chain, target) in [(other.cert_pem(), None), ("", Some(chain.as_bytes()))] {
-            let present = CurrentCa {
+            let current = CurrentCa {
                 cert_pem: root.cert_pem().as_bytes(),
                 key_pem: b"key",
                 issuer_chain_pem: issuer_chain.as_bytes(),
@@ -543,38 +543,38 @@ mod tests {
                 forced: 0,
             };
             let wanted = RequestedCa::read(b"", b"", 1).unwrap();
-            let refused = decide_change(&present, &wanted, NOW).err();
+            let refused = decide_change(&current, &wanted, NOW).err();
             assert_eq!(refused, Some(ChangeRefusal::RootIsOffline));
         }
     }
 
     #[test]
     fn any_other_counter_asks_for_a_new_root() {
-        let present = PresentRoot::new();
+        let current = CurrentRoot::new();
         assert!(matches!(
-            present.decide(None, "", "", 7),
+            current.decide(None, "", "", 7),
             Ok(Change::Nothing)
         ));
         for forced in [6, 8] {
-            let Ok(Change::Rotate(new)) = present.decide(None, "", "", forced) else {
+            let Ok(Change::Rotate(new)) = current.decide(None, "", "", forced) else {
                 panic!("no rotation");
             };
             let root =
                 RootAuthority::from_pem(new.cert_pem.as_bytes(), new.key_pem.as_bytes(), NOW);
-            assert_ne!(root.unwrap().issuer_info(), present.root.issuer_info());
+            assert_ne!(root.unwrap().issuer_info(), current.root.issuer_info());
             assert_ne!(new.cross_signed_pem, new.cert_pem);
         }
     }
 
     #[test]
     fn the_present_root_aborts_a_rotation_and_its_target_continues_it() {
-        let (present, target, other) = (PresentRoot::new(), generated(), generated());
-        let spaced = format!("{}\n", present.root.cert_pem());
-        let aborted = present.decide(Some(&target), &spaced, &present.key, 8);
+        let (current, target, other) = (CurrentRoot::new(), generated(), generated());
+        let spaced = format!("{}\n", current.root.cert_pem());
+        let aborted = current.decide(Some(&target), &spaced, &current.key, 8);
         assert!(matches!(aborted, Ok(Change::KeepRoot { .. })));
-        let continued = present.decide(Some(&target), target.cert_pem(), &target.key_pem(), 7);
+        let continued = current.decide(Some(&target), target.cert_pem(), &target.key_pem(), 7);
         assert!(matches!(continued, Ok(Change::Continue { .. })));
-        let replaced = present.decide(Some(&target), other.cert_pem(), &other.key_pem(), 7);
+        let replaced = current.decide(Some(&target), other.cert_pem(), &other.key_pem(), 7);
         assert!(matches!(replaced, Ok(Change::Rotate(_))));
     }
 
@@ -584,7 +584,7 @@ mod tests {
         cert: &str,
         key: &str,
     ) -> Result<Change, String> {
-        let present = CurrentCa {
+        let current = CurrentCa {
             cert_pem: root.cert_pem().as_bytes(),
             key_pem: b"",
             issuer_chain_pem: b"",
@@ -593,7 +593,7 @@ mod tests {
         };
         let wanted = RequestedCa::read(cert.as_bytes(), key.as_bytes(), 1);
         wanted
-            .and_then(|wanted| decide_change(&present, &wanted, NOW))
+            .and_then(|wanted| decide_change(&current, &wanted, NOW))
             .map_err(|refusal| refusal.to_string())
     }
 
@@ -623,21 +623,21 @@ mod tests {
 
     #[test]
     fn a_root_key_can_move_to_an_external_ca_and_back() {
-        let (present, target) = (PresentRoot::new(), generated());
+        let (current, target) = (CurrentRoot::new(), generated());
         let key_of = |change| match change {
             Ok(Change::KeepRoot { key_pem, .. } | Change::Continue { key_pem }) => key_pem,
             _ => panic!("something else"),
         };
-        let handed = present.decide(Some(&target), present.root.cert_pem(), "", 7);
+        let handed = current.decide(Some(&target), current.root.cert_pem(), "", 7);
         assert!(key_of(handed).is_empty());
-        let handed = present.decide(Some(&target), target.cert_pem(), "", 7);
+        let handed = current.decide(Some(&target), target.cert_pem(), "", 7);
         assert!(key_of(handed).is_empty());
-        let given = decide_with_external_ca(&present.root, present.root.cert_pem(), &present.key);
+        let given = decide_with_external_ca(&current.root, current.root.cert_pem(), &current.key);
         assert_eq!(
             *key_of(given.map_err(|_| ChangeRefusal::KeyAlone)),
-            *present.key
+            *current.key
         );
-        let Ok(Change::Rotate(new)) = present.decide(None, target.cert_pem(), "", 7) else {
+        let Ok(Change::Rotate(new)) = current.decide(None, target.cert_pem(), "", 7) else {
             panic!("no rotation");
         };
         assert!(new.key_pem.is_empty());
@@ -651,7 +651,7 @@ mod tests {
         params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Constrained(0));
         let cert = params.self_signed(&key).unwrap().pem();
         for key in [key.serialize_pem(), String::new()] {
-            let present = CurrentCa {
+            let current = CurrentCa {
                 cert_pem: cert.as_bytes(),
                 key_pem: key.as_bytes(),
                 issuer_chain_pem: b"",
@@ -659,7 +659,7 @@ mod tests {
                 forced: 0,
             };
             let wanted = RequestedCa::read(b"", b"", 1).unwrap();
-            let change = decide_change(&present, &wanted, NOW);
+            let change = decide_change(&current, &wanted, NOW);
             assert!(matches!(change, Ok(Change::Rotate(new)) if new.cross_signed_pem.is_empty()));
         }
     }

@@ -19,7 +19,7 @@ use waxseal_ca::{
     root_path::{FormerRoot, root_path},
 };
 use waxseal_cluster::{
-    REVOCATION_LEVEL, Refusal,
+    RELEASE_0_4_LEVEL, Refusal,
     objects::{GrantReturn, IssuanceState, RequestSource, SignedTrust, command::Op},
     trust::{admission::Call, history, rejoin_view::with_view},
 };
@@ -175,7 +175,7 @@ impl Ca {
     fn sign_latest_trust(&self) -> Result<SignedTrust, Status> {
         let signed = self.core.read(|state| {
             let cluster = state.cluster();
-            let cluster = cluster.filter(|cluster| cluster.feature_level >= REVOCATION_LEVEL)?;
+            let cluster = cluster.filter(|cluster| cluster.feature_level >= RELEASE_0_4_LEVEL)?;
             let last = cluster.trust_history.as_ref()?.links.last()?;
             let after = last.number.saturating_sub(1);
             history::sign(state, &[], None, after, self.core.clock.now())

@@ -69,7 +69,7 @@ impl AssignmentSource for NodeAssignments<'_> {
         let data = std::mem::take(&mut *state.version_data(object, payload.version)?);
         let history = state.history(object).map(|_| {
             Box::new(VersionHistory {
-                present: payload.version,
+                current: payload.version,
                 ..VersionHistory::default()
             })
         });

@@ -4,7 +4,7 @@
 use tokio::sync::OnceCell;
 use tonic::Status;
 use waxseal_cluster::{
-    REVOCATION_LEVEL, State,
+    RELEASE_0_4_LEVEL, State,
     objects::{Leadership, StatePosition, command::Op},
     timestamp,
 };
@@ -37,7 +37,7 @@ impl OwnLeadership {
     /// Records the leadership unless that has been done, or the feature level is too low.
     pub(super) async fn record(&self, core: &Core) -> Result<(), Status> {
         let level = core.read(|state| state.feature_level());
-        if level < REVOCATION_LEVEL {
+        if level < RELEASE_0_4_LEVEL {
             return Ok(());
         }
         let propose = async || {

@@ -109,8 +109,8 @@ impl NetworkUpdates {
             sent => sent,
         };
         match last {
-            0 => keys.present(),
-            last => keys.next_after(last).or_else(|| keys.present()),
+            0 => keys.current(),
+            last => keys.next_after(last).or_else(|| keys.current()),
         }
     }
 

@@ -273,7 +273,7 @@ mod tests {
             WriteOutcome::Done { version }
         );
         assert_eq!(outcome(&world, remove("s1")), WriteOutcome::NotYet);
-        let present = version_of(world.state.secret("s1").unwrap().meta.as_ref());
-        assert_eq!(outcome(&world, update("s1", present)), WriteOutcome::NotYet);
+        let current = version_of(world.state.secret("s1").unwrap().meta.as_ref());
+        assert_eq!(outcome(&world, update("s1", current)), WriteOutcome::NotYet);
     }
 }

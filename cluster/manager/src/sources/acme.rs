@@ -12,12 +12,11 @@ use tokio::{
 };
 use waxseal_ca::skew::time_text;
 use waxseal_cluster::{
-    Refusal, State,
+    Refusal, State, current_version,
     objects::{
         AcmeCertificate, AcmeSource, CertificateOrder, ChangeVersions, Secret,
         certificate_order::Stage, refresh_report::Outcome,
     },
-    present_version,
     sources::{CertificateRequest, Fetch, OrderDelay, OrderPurpose, Renewal, StoredValue},
 };
 use waxseal_sources::{
@@ -409,7 +408,7 @@ fn outcome(state: &State, before: &Secret) -> Settled {
     let issued = secret.and_then(|secret| Some((secret, state.issued_certificate(secret)?)));
     let (secret, issued) =
         issued.ok_or_else(|| error("the secret was removed or changed during the order"))?;
-    let version = present_version(secret.history.as_deref());
+    let version = current_version(secret.history.as_deref());
     let outcome = if issued.version != version {
         Outcome::Overridden
     } else if state.issued_certificate(before) != Some(issued) {

@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use time::{Duration, OffsetDateTime};
 use waxseal_cluster::{
-    Refusal, State, date_time,
+    Refusal, State, current_version, date_time,
     objects::{Actor, ChangeVersions, Secret, command::Op, refresh_report::Outcome},
-    present_version, secret_name,
+    secret_name,
     sources::{Comparison, Fetch, Group},
 };
 use waxseal_sources::FetchError;
@@ -153,7 +153,7 @@ pub(super) fn compare(
                 .and_then(|secret| secret.history.as_deref());
             settled.push((
                 secret.id.clone(),
-                outcome.map(|outcome| (outcome, present_version(history))),
+                outcome.map(|outcome| (outcome, current_version(history))),
             ));
         }
     }
@@ -189,7 +189,7 @@ fn outpaces_trials(secret: &Secret, now: OffsetDateTime) -> bool {
         return false;
     };
     let created_at = current.created_at.as_ref().and_then(date_time);
-    current.number == history.present
+    current.number == history.current
         && [previous, current]
             .iter()
             .all(|version| !version.trials.is_empty() && version.problem.is_empty())

@@ -12,9 +12,9 @@ use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use waxseal_cluster::{
-    Change, Refusal, State,
+    Change, Refusal, State, current_version,
     objects::{PurgeSecret, RefreshReport, Secret, Takeover, command::Op, refresh_report::Outcome},
-    present_version, secret_name,
+    secret_name,
     sources::{GENERATE_DRIVER, Group, Reports, SourceHealth, StoredValue},
     timestamp, version_of,
 };
@@ -215,7 +215,7 @@ impl Refresher {
                 let field = sourced.map(|value| value.field.clone()).unwrap_or_default();
                 let certificate = state.issued_certificate(secret);
                 let version = certificate.map(|certificate| {
-                    format!("{} {}", certificate.version, secret.history().present)
+                    format!("{} {}", certificate.version, secret.history().current)
                 });
                 (secret.id.clone(), version.unwrap_or(field))
             });
@@ -311,7 +311,7 @@ impl Refresher {
                 continue;
             }
             let before = secrets.iter().find(|secret| secret.id == id);
-            let before = before.map(|secret| present_version(secret.history.as_deref()));
+            let before = before.map(|secret| current_version(secret.history.as_deref()));
             let result = versions.as_ref().map_err(Clone::clone).map(|versions| {
                 match versions.get(position).copied().unwrap_or_default() {
                     version if Some(version) == before => (Outcome::Unchanged, version),

@@ -145,9 +145,9 @@ impl State {
                 && history.current().is_some_and(|version| version.is_guessed)
             {
                 self.earlier_versions
-                    .insert(&secret.id, history.present, retained.data);
+                    .insert(&secret.id, history.current, retained.data);
                 history.last += 1;
-                history.present = history.last;
+                history.current = history.last;
                 history.versions.push(VersionRecord {
                     number: history.last,
                     created_at: Some(stamp.time),
@@ -159,7 +159,7 @@ impl State {
             for (number, data) in retained.earlier {
                 self.earlier_versions.insert(&secret.id, number, data);
             }
-        } else if secret.uses_generate() && self.has_safe_secrets() {
+        } else if secret.uses_generate() && self.supports_safe_rollouts() {
             secret.generated_in = stamp.version;
         }
         secret.created_by = author;
@@ -264,7 +264,8 @@ impl State {
         check_labels(labels_of(annotations.as_ref()))?;
         check_version(op.expected_version, old.meta)?;
         let before = self.secret(id).cloned();
-        let is_deploy = self.has_safe_secrets() && (!key.is_empty() || op.origin_change.is_some());
+        let is_deploy =
+            self.supports_safe_rollouts() && (!key.is_empty() || op.origin_change.is_some());
         let has_changed = op.origin_change.is_some()
             || deployment.is_some()
                 && self.compare_supplied(PayloadId::new(kind, id), &data) != Supplied::Unchanged;
@@ -303,14 +304,15 @@ impl State {
             Box::new(origin)
         });
         secret.generated_in = before.generated_in;
-        if self.has_safe_secrets() && before.uses_generate() && !secret.uses_generate() {
+        if self.supports_safe_rollouts() && before.uses_generate() && !secret.uses_generate() {
             let last = before.history.as_ref().map_or(FIRST_VERSION, |it| it.last);
             let mut history = self.full_history(PayloadId::secret(&secret.id))?;
             for record in &mut history.versions {
                 record.was_generated = record.number <= last;
             }
             secret.history = Some(Box::new(history));
-        } else if self.has_safe_secrets() && !before.uses_generate() && secret.uses_generate() {
+        } else if self.supports_safe_rollouts() && !before.uses_generate() && secret.uses_generate()
+        {
             secret.generated_in = stamp.version;
         }
         Some(self.set_secret(secret, None))
@@ -383,7 +385,7 @@ impl State {
             }
         };
         let users = self.users_of(object).filter(|user| {
-            !self.has_safe_secrets()
+            !self.supports_safe_rollouts()
                 || matches!(user, User::Service(_)) && self.still_needs(user, object)
         });
         let names = users.map(name_of_user);

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use crate::{
-    Change, PayloadId, REVOCATION_LEVEL, Refusal, SOURCES_LEVEL, State,
+    Change, PayloadId, RELEASE_0_4_LEVEL, Refusal, SOURCES_LEVEL, State,
     access::GrantKind,
     apply::effect::Effect,
     objects::{
@@ -37,7 +37,7 @@ impl State {
     ) -> Result<(), Refusal> {
         self.require_level(SOURCES_LEVEL, "a source")?;
         if source.acme.is_some() {
-            self.require_level(REVOCATION_LEVEL, "an ACME source")?;
+            self.require_level(RELEASE_0_4_LEVEL, "an ACME source")?;
         }
         source.normalize()?;
         match (self.source(&source.name), expected_version) {
@@ -178,14 +178,17 @@ impl State {
         }
         let annotations = self.payload_annotations(PayloadId::secret(id));
         let stack = annotations
-            .filter(|_| self.has_safe_secrets())
+            .filter(|_| self.supports_safe_rollouts())
             .and_then(|annotations| annotations.labels.get(STACK_LABEL));
         let mut retained = Retained {
             name: secret_name(secret).to_owned(),
             data: stored.data.clone(),
             removed_at: stamp.time,
             policy: secret.policy.clone(),
-            history: secret.history.clone().filter(|_| self.has_safe_secrets()),
+            history: secret
+                .history
+                .clone()
+                .filter(|_| self.supports_safe_rollouts()),
             earlier: BTreeMap::new(),
             generated_in: secret.generated_in,
             stack: stack.cloned().unwrap_or_default(),
@@ -205,20 +208,20 @@ impl State {
                 .retain(|version| secret.is_generated_version(version.number));
             for record in &mut history.versions {
                 record.trials.clear();
-                record.is_guessed &= !(secret.uses_generate() && record.number == history.present);
+                record.is_guessed &= !(secret.uses_generate() && record.number == history.current);
                 if record.is_guessed {
                     "an old value that may not have been generated".clone_into(&mut record.problem);
                 }
             }
             (history.valid_from, history.deployed_in, history.reverted_at) = (0, 0, None);
-            history.present = history.by_usefulness().first()?.number;
+            history.current = history.by_usefulness().first()?.number;
             for number in history.numbers() {
                 let data = self
                     .earlier_versions
                     .get(id, number)
                     .unwrap_or(&stored.data)
                     .clone();
-                if number == history.present {
+                if number == history.current {
                     retained.data = data;
                 } else {
                     retained.earlier.insert(number, data);

@@ -3,7 +3,7 @@
 use std::mem;
 
 use crate::{
-    REVOCATION_LEVEL, Refusal,
+    RELEASE_0_4_LEVEL, Refusal,
     apply::effect::Effect,
     objects::ExtendTrustHistory,
     state::State,
@@ -27,7 +27,7 @@ impl State {
             return Err(Refusal::Stale);
         }
         let holders: Vec<_> = history::holders(self).cloned().collect();
-        if self.feature_level() >= REVOCATION_LEVEL {
+        if self.feature_level() >= RELEASE_0_4_LEVEL {
             let is_released = floor::must_release(self);
             // A key holder may also have lost trust before the cluster reached this level.
             let has_lost_holder = history.holders.iter().any(|id| !holders.contains(id));

@@ -1,7 +1,7 @@
 //! Handles nodes that rejoin by proving that they have the key of a previous certificate.
 
 use crate::{
-    REVOCATION_LEVEL, Refusal,
+    RELEASE_0_4_LEVEL, Refusal,
     apply::effect::Effect,
     objects::{
         ApproveReturn, Certificate, CertificateInUse, Cluster, GrantReturn, IssuanceState,
@@ -29,7 +29,7 @@ impl State {
         let asked = op.certificate.ok_or(Refusal::missing("certificate"))?;
         let node = self.existing_node(&op.node_id)?;
         let known = node.certificate.as_ref();
-        let is_approved_worker = self.feature_level() >= REVOCATION_LEVEL
+        let is_approved_worker = self.feature_level() >= RELEASE_0_4_LEVEL
             && node.return_approval.is_some()
             && node.role() == NodeRole::Worker;
         let may_rejoin = may_rejoin_with(&node, &op.presented_serial)
@@ -75,7 +75,7 @@ impl State {
         stamp: &Stamp,
     ) -> Result<Effect, Refusal> {
         if op.adds_node || op.pending.as_ref().is_some_and(|it| it.is_unverified) {
-            self.require_level(REVOCATION_LEVEL, "rejoining with a token")?;
+            self.require_level(RELEASE_0_4_LEVEL, "rejoining with a token")?;
         }
         let node = match self.existing_node(&op.node_id) {
             Err(_) if op.adds_node => self.lost_worker(&op.node_id, stamp)?.into(),
@@ -424,7 +424,7 @@ mod tests {
         claim(&mut state, "db1").unwrap_err();
         let mut old = bootstrapped();
         let mut cluster = Cluster::clone(old.cluster().unwrap());
-        cluster.feature_level = REVOCATION_LEVEL - 1;
+        cluster.feature_level = RELEASE_0_4_LEVEL - 1;
         old.set_cluster(cluster);
         claim(&mut old, LOST).unwrap_err();
         claim(&mut state, LOST).unwrap();

@@ -23,7 +23,7 @@ fn change_node(state: &mut State, id: &str, change: impl FnOnce(&mut Node)) {
 }
 
 fn confirm(state: &mut State, id: &str) {
-    let time = keys(state).present().unwrap().time;
+    let time = keys(state).current().unwrap().time;
     change_node(state, id, |node| node.network_keys_seen = time);
 }
 
@@ -58,7 +58,7 @@ fn any_leader_rotates_one_confirmed_step_at_a_time_until_no_retired_key_is_left(
         confirm(&mut state, "w2");
     }
     assert!(!lead(&mut state));
-    let current = keys(&state).present().unwrap();
+    let current = keys(&state).current().unwrap();
     let mut current = current.gossip.iter().chain(current.ipsec);
     assert!(current.all(|key| key.key == [2; 16]));
 }

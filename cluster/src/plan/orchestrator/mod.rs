@@ -29,7 +29,7 @@ use super::{
     Place, build_task, changes::Changes, reaper, task::is_current, times::earlier, versions,
 };
 use crate::{
-    REVOCATION_LEVEL, State, is_final,
+    RELEASE_0_4_LEVEL, State, is_final,
     objects::{
         Availability, Node, Service, Task, TaskChange, TaskOrigin, TaskState,
         command::Op,
@@ -254,7 +254,7 @@ fn add_task(
     if !at_once && slot.blocked_until(view, None) != Blocked::No {
         task.desired_state = TaskState::Ready as i32;
     }
-    if view.state.feature_level() >= REVOCATION_LEVEL {
+    if view.state.feature_level() >= RELEASE_0_4_LEVEL {
         task.set_origin(origin);
     }
     task.contents = versions::inherited_versions(view.state, service, &slot.tasks, &task);

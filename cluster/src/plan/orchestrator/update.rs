@@ -392,7 +392,7 @@ fn complete(rollout: &Rollout<'_>, draft: &mut Draft<'_>) {
             created_at(task) >= rollout.started_at
                 && exited_on_its_own(task)
                 && crate::versions::held_versions(view.state, task).any(|(history, held)| {
-                    held.number == history.requested() && held.number != history.present
+                    held.number == history.requested() && held.number != history.current
                 })
         });
     let (state, message) = if rollout.is_rollback {

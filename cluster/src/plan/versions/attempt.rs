@@ -52,7 +52,7 @@ impl<'a> ServiceView<'a> {
 
 impl Attempt<'_> {
     pub(super) fn is_current(&self) -> bool {
-        self.version.number == self.history.present
+        self.version.number == self.history.current
     }
 
     pub(super) fn change(&self) -> Option<ReceivedChange> {

@@ -124,7 +124,7 @@ pub fn unverified_tasks<'a>(
 }
 
 pub(super) fn has_failed(history: &VersionHistory) -> bool {
-    history.present != history.requested() || history.is_rejected(history.requested())
+    history.current != history.requested() || history.is_rejected(history.requested())
 }
 
 impl<'a> ServiceView<'a> {
@@ -211,7 +211,7 @@ impl<'a> ServiceView<'a> {
         } else {
             "another service's task failed with it"
         };
-        let result = if history.present == history.requested() {
+        let result = if history.current == history.requested() {
             "rejected"
         } else {
             "rolled back"
@@ -291,7 +291,7 @@ impl<'a> ServiceView<'a> {
         }
         if observed_state(task) != TaskState::Running {
             return last_received_change(self.state, task, object.id)
-                .is_some_and(|change| change.previous != history.present);
+                .is_some_and(|change| change.previous != history.current);
         }
         match delivery_state(self.state, task, object) {
             DeliveryState::InPlace | DeliveryState::Replaced => true,

@@ -75,7 +75,7 @@ pub(super) fn version_change(
     VersionChange {
         object_id: object.id.to_owned(),
         is_config: object.kind == Kind::Config,
-        expected: history.present,
+        expected: history.current,
         change: Some(change),
         ..VersionChange::default()
     }

@@ -103,7 +103,7 @@ pub fn plan_versions(state: &State, contacts: Contacts<'_>, now: OffsetDateTime)
     for service in &services {
         service.order_changes(now, &mut plan);
     }
-    for service in state.services().filter(|_| state.has_safe_secrets()) {
+    for service in state.services().filter(|_| state.supports_safe_rollouts()) {
         let view = ServiceView::new(state, service);
         let is_urgent = |task: &Task| view.is_lookup_urgent(task, now);
         plan_image_lookups(state, service, is_urgent, &mut plan);

@@ -80,7 +80,7 @@ impl ServiceView<'_> {
         // Only a safe deploy reports a rolled-back file, so any other deploy must try it again.
         let requested = history.version(history.requested());
         let is_silent = requested
-            .is_some_and(|version| !version.is_safe() && version.number != history.present);
+            .is_some_and(|version| !version.is_safe() && version.number != history.current);
         // In the file's own stack, the latest deploy must have updated the failed service first.
         let service = self.state.service_names.get(&failure.service_name);
         let failed = service.map(|service| ServiceView::new(self.state, service));

@@ -152,7 +152,7 @@ fn tasks_follow_one_by_one_with_a_pause() {
 
 #[test]
 fn a_failure_stops_the_change_or_takes_it_back() {
-    for (action, present) in [("pause", 2), ("rollback", 1)] {
+    for (action, current) in [("pause", 2), ("rollback", 1)] {
         let labels = [
             ("waxseal.secrets.parallelism", "1"),
             ("waxseal.secrets.failure-action", action),
@@ -164,7 +164,7 @@ fn a_failure_stops_the_change_or_takes_it_back() {
         reports(&mut state, "t1", 1003, TaskState::Failed);
         assert!(follows(&mut state, 1004).is_empty(), "{action}");
         let history = state.history(PayloadId::secret("s1")).unwrap();
-        assert_eq!(history.present, present, "{action}");
+        assert_eq!(history.current, current, "{action}");
         let problem = &history.versions.last().unwrap().problem;
         assert!(
             problem.contains("web.1.t1 failed with this version"),

@@ -12,12 +12,12 @@ use waxseal_ca::{canonical_host, import::Lifetime};
 
 use self::orders::OrderPurpose;
 use crate::{
-    PayloadId, Refusal, State,
+    PayloadId, Refusal, State, current_version,
     objects::{
         AcmeCertificate, AcmeSource, ReadState, Secret, SecretOrigin, SourcedValue, Task,
         TaskState, tasks::is_wanted,
     },
-    observed_state, present_version,
+    observed_state,
     state::history::FIRST_VERSION,
     versions::{held_version, last_received_change, stack_of},
 };
@@ -148,7 +148,7 @@ impl Secret {
 
     /// Returns true if the current version is a placeholder.
     pub fn has_placeholder(&self) -> bool {
-        self.is_placeholder(present_version(self.history.as_deref()))
+        self.is_placeholder(current_version(self.history.as_deref()))
     }
 
     /// Returns when the secret got its driver and options, in seconds since the Unix epoch.

@@ -7,7 +7,7 @@
 
 use super::CertificateRequest;
 use crate::{
-    REVOCATION_LEVEL, Refusal, State,
+    RELEASE_0_4_LEVEL, Refusal, State,
     objects::{
         AcmeCertificate, AcmeSource, CertificateOrder, RecordOrder, certificate_order::Stage,
         command::Op,
@@ -234,7 +234,7 @@ impl State {
     }
 
     pub(crate) fn record_order(&mut self, op: RecordOrder) -> Result<(), Refusal> {
-        self.require_level(REVOCATION_LEVEL, "an ACME source")?;
+        self.require_level(RELEASE_0_4_LEVEL, "an ACME source")?;
         let new = op.order.ok_or(Refusal::missing("order"))?;
         let oldest = new.updated_at.saturating_sub(WEEK);
         (self.sources.orders).retain(|order| order.id != new.id && order.updated_at > oldest);

@@ -17,7 +17,7 @@ use super::{
     unlock_key::{is_reachable, name_or_id},
 };
 use crate::{
-    Change, REVOCATION_LEVEL, Refusal, SigningCa, State,
+    Change, RELEASE_0_4_LEVEL, Refusal, SigningCa, State,
     objects::{
         Cluster, KeyLedger, KeyRotation, NodeRole, RetireKeys,
         command::Op,
@@ -159,7 +159,7 @@ pub fn plan_rotation(state: &State, compromised: bool) -> RotationPlan {
 /// # Errors
 /// Returns [`Refusal::Precondition`], which names the manager.
 pub fn check_rotation(state: &State, compromised: bool) -> Result<(), Refusal> {
-    state.require_level(REVOCATION_LEVEL, "replacing all keys")?;
+    state.require_level(RELEASE_0_4_LEVEL, "replacing all keys")?;
     for node in state.nodes().filter(|node| is_manager(node)) {
         let problem = if desired_role(node) != NodeRole::Manager {
             "is being demoted; wait for the demotion, which `waxseal status` shows"
@@ -249,7 +249,7 @@ impl State {
     /// Records what a command that was applied means for the keys and the backups.
     pub(crate) fn track_keys(&mut self, watch: KeyWatch, changes: &[Change], stamp: &Stamp) {
         // The command that raises the level also sets the floor, so check the level afterward.
-        if self.feature_level() < REVOCATION_LEVEL {
+        if self.feature_level() < RELEASE_0_4_LEVEL {
             return;
         }
         let distrust = changes.iter().find(|change| distrusts_manager(change));
@@ -277,7 +277,7 @@ impl State {
     }
 
     pub(crate) fn start_key_rotation(&mut self, op: RetireKeys) -> Result<(), Refusal> {
-        self.require_level(REVOCATION_LEVEL, "replacing all keys")?;
+        self.require_level(RELEASE_0_4_LEVEL, "replacing all keys")?;
         if op.compromised {
             // Whoever has the leaked keys can do everything that a former manager can.
             self.record_former_manager();

@@ -101,7 +101,7 @@ pub const CREDENTIALS: &[Credential] = &[
         method: Method::Automatic, ..ROW },
     Credential { name: "network_keys", noun: "the network keys", method: Method::NetworkKeys,
         keys: |holdings| {
-            let keys = holdings.network.and_then(NetworkKeys::present).into_iter();
+            let keys = holdings.network.and_then(NetworkKeys::current).into_iter();
             pair(keys.flat_map(|set| set.gossip.iter().chain(set.ipsec)).map(|key| &key.key), None)
         }, ..ROW },
     Credential { name: "service_root", noun: "the root for services", method: Method::ServiceRoot,

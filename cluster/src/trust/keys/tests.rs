@@ -322,7 +322,7 @@ impl World {
 
     fn rotate_network_keys(&mut self) {
         let keys = self.state.cluster().unwrap().network_keys.as_ref().unwrap();
-        let expected = keys.present().unwrap().time;
+        let expected = keys.current().unwrap().time;
         let [gossip, ipsec] = [(); 2].map(|()| self.key()[..16].to_vec());
         self.run(Op::RotateNetworkKeys(RotateNetworkKeys {
             gossip,
@@ -446,13 +446,13 @@ fn a_forced_removal_is_reported_unless_the_keys_were_replaced_after_the_demotion
 fn nothing_is_tracked_below_the_level_but_an_earlier_demotion_still_counts() {
     let mut world = with_managers();
     let mut cluster = Cluster::clone(world.state.cluster().unwrap());
-    (cluster.feature_level, cluster.key_ledger) = (REVOCATION_LEVEL - 1, None);
+    (cluster.feature_level, cluster.key_ledger) = (RELEASE_0_4_LEVEL - 1, None);
     world.state.set_cluster(cluster);
     world.revoke("m3");
     world.demote("m2");
     world.replace(row(Method::SealingKey));
     assert!(ledger(&world.state).is_none() && check_rotation(&world.state, false).is_err());
-    world.update(|cluster| cluster.feature_level = REVOCATION_LEVEL);
+    world.update(|cluster| cluster.feature_level = RELEASE_0_4_LEVEL);
     world.remove("m2", true);
     assert_eq!(world.exposed().len(), rotations().count() - 1);
 }
@@ -491,7 +491,8 @@ fn only_a_key_that_was_generated_after_the_retirement_is_staged() {
     };
     let progress = |world: &World, method| row(method).progress(&world.state).unwrap();
     stage(&mut world);
-    world.update(|cluster| cluster.signing_way = cluster.root_ca.as_ref().unwrap().ca_cert.clone());
+    world
+        .update(|cluster| cluster.issuer_chain = cluster.root_ca.as_ref().unwrap().ca_cert.clone());
     world.retire(true);
     assert_eq!(progress(&world, Method::LoginKey), Progress::Due);
     stage(&mut world);
@@ -593,14 +594,14 @@ fn moving_the_same_root_to_an_external_ca_and_back_does_not_replace_it() {
 fn a_backup_is_out_of_date_once_the_new_level_sets_the_floor() {
     let mut world = World::new();
     let mut cluster = Cluster::clone(world.state.cluster().unwrap());
-    (cluster.feature_level, cluster.key_ledger) = (REVOCATION_LEVEL - 1, None);
+    (cluster.feature_level, cluster.key_ledger) = (RELEASE_0_4_LEVEL - 1, None);
     cluster.trust_history.as_mut().unwrap().floor = 0;
     world.state.set_cluster(cluster);
     world.back_up();
     world.add_manager("m2", 2);
     world.extend();
     assert_eq!(outdated_backup(&world.state), None);
-    world.update(|cluster| cluster.feature_level = REVOCATION_LEVEL);
+    world.update(|cluster| cluster.feature_level = RELEASE_0_4_LEVEL);
     assert_eq!(
         outdated_backup(&world.state),
         Some(OutdatedBackup::StrandsWorkers)

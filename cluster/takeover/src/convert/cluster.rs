@@ -68,7 +68,7 @@ pub(super) fn export(cluster: &Cluster, bans: Vec<Ban>) -> Zeroizing<Vec<u8>> {
         lamport_time,
     };
     let mut extras = ClusterExtras::default();
-    if let Some(set) = cluster.network_keys.as_ref().and_then(NetworkKeys::present) {
+    if let Some(set) = cluster.network_keys.as_ref().and_then(NetworkKeys::current) {
         for (subsystem, keys) in [(GOSSIP, set.gossip), (IPSEC, set.ipsec)] {
             let keys = keys
                 .iter()

@@ -4,9 +4,8 @@ use std::{collections::BTreeMap, mem::take};
 
 use prost::Message;
 use waxseal_cluster::{
-    State,
+    State, current_version,
     objects::{NodeRole, StateSnapshot},
-    present_version,
     versions::STACK_LABEL,
 };
 
@@ -60,7 +59,7 @@ pub fn export(state: &State) -> Result<Exported, Box<Finding>> {
         for secret in &mut piece.secrets {
             // Without the label, `docker stack rm` doesn't remove the only copy of a generated
             // value.
-            if secret.is_generated_version(present_version(secret.history.as_deref()))
+            if secret.is_generated_version(current_version(secret.history.as_deref()))
                 && let Some(annotations) = secret
                     .spec
                     .as_mut()

@@ -105,7 +105,7 @@ fn check_ca(state: &State, cluster: &Cluster, now: OffsetDateTime, findings: &mu
     } else if has_external_ca(cluster, root) {
         let problem = "an external CA signs the swarm's certificates";
         findings.block("external-ca", "", problem, rotate);
-    } else if !cluster.signing_way.is_empty() {
+    } else if !cluster.issuer_chain.is_empty() {
         let problem = "an intermediate CA signs the swarm's certificates";
         let fix = "run `waxseal ca rotate --generate` and wait for it to finish";
         findings.block("intermediate-ca", "", problem, fix);

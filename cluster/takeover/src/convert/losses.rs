@@ -10,7 +10,7 @@ use prost::{
     encoding::{DecodeContext, decode_key, skip_field},
 };
 use waxseal_cluster::{
-    State, config_name, counted, objects::StateSnapshot, present_version, secret_name, trust::keys,
+    State, config_name, counted, current_version, objects::StateSnapshot, secret_name, trust::keys,
 };
 
 use super::{findings::Findings, networks, nodes, review, services, wire::encode};
@@ -172,7 +172,7 @@ fn check_values(state: &State, findings: &mut Findings) {
     let configs = state.configs();
     let configs = configs.map(|config| ("config", config_name(config), config.history.as_deref()));
     for (kind, name, history) in secrets.chain(configs) {
-        if present_version(history) > present_version(None) {
+        if current_version(history) > current_version(None) {
             let problem = "Docker keeps only the current version, and won't update tasks that \
                            still have an earlier one";
             findings.notice("versions-lost", &format!("{kind} {name}"), problem, "");

@@ -80,7 +80,7 @@ pub(super) fn import(
     let mut known = chains.filter_map(|chain| certificate_from_root(chain, root));
     let known = known.find(|cert| cert.cn == node.id);
     let certificate = known.unwrap_or_else(|| issued(&node.id, node.role()));
-    let keys = cluster.network_keys.as_ref().and_then(|it| it.present());
+    let keys = cluster.network_keys.as_ref().and_then(|it| it.current());
     let meta = node.meta.unwrap_or_default();
     Node {
         addresses,

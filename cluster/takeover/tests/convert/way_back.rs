@@ -62,7 +62,7 @@ fn a_ca_that_docker_cannot_use_blocks_the_way_back() {
         cluster.root_ca.as_mut().unwrap().ca_key.clear()
     });
     blocks("intermediate-ca", |cluster| {
-        cluster.signing_way = b"chain".into()
+        cluster.issuer_chain = b"chain".into()
     });
 }
 
@@ -167,7 +167,7 @@ fn losses_are_listed() {
         }
     });
     reports(Severity::Notice, "versions-lost", |state| {
-        state.secrets[0].history.get_or_insert_default().present = 2;
+        state.secrets[0].history.get_or_insert_default().current = 2;
     });
     reports(Severity::Notice, "source-lost", |state| {
         state.secret_sources.push(SecretSource {
@@ -219,7 +219,7 @@ fn losses_are_listed() {
 
 #[test]
 fn a_secret_with_one_version_loses_nothing() {
-    let state = taken_over(|state| state.secrets[0].history.get_or_insert_default().present = 1);
+    let state = taken_over(|state| state.secrets[0].history.get_or_insert_default().current = 1);
     assert_eq!(check_export(&state, Swarm::new().now), []);
 }
 

@@ -3,8 +3,8 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use waxseal_cluster::{
+    current_version,
     objects::Task,
-    present_version,
     versions::{objects_of, stack_of},
 };
 use waxseal_secrets::Kind;
@@ -169,7 +169,7 @@ impl AssignedSet {
             template_driver: templating
                 .map(|driver| driver.name)
                 .filter(|name| !name.is_empty()),
-            version: present_version(history.as_deref()),
+            version: current_version(history.as_deref()),
             is_generated,
             is_from_source,
             stack: stack_of(annotations.as_ref()).cloned(),

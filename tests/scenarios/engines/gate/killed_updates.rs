@@ -105,13 +105,13 @@ fn listed(node: &Waxseal, verb: &str) -> Result<Vec<Value>> {
 fn one_version(node: &Waxseal, services: usize) -> Result<(u64, usize)> {
     eventually("all tasks have one version", SOON, || {
         let history = listed(node, "history")?;
-        let present = history[0]["version"].as_u64().context("no version")?;
+        let current = history[0]["version"].as_u64().context("no version")?;
         let tasks = listed(node, "ps")?;
         ensure!(tasks.len() == services * usize::from(HOSTS), "{tasks:?}");
         let mut updates = Vec::new();
         for task in &tasks {
             ensure!(
-                task["version"] == present && task["pending"] == false,
+                task["version"] == current && task["pending"] == false,
                 "{task}"
             );
             let id = task["id"].as_str().context("no id")?;
@@ -123,7 +123,7 @@ fn one_version(node: &Waxseal, services: usize) -> Result<(u64, usize)> {
         }
         updates.dedup();
         ensure!(updates.len() == 1, "{updates:?}");
-        Ok((present, updates[0]))
+        Ok((current, updates[0]))
     })
 }
 

@@ -12,7 +12,7 @@ use waxseal_ca::{Clock, SystemClock};
 use waxseal_cluster::{
     PlainCipher, State,
     backup::{BackupReader, inspect},
-    network_name, present_version, secret_name, version_of,
+    current_version, network_name, secret_name, version_of,
 };
 
 use super::{Shared, Workload, client::VALUE};
@@ -62,7 +62,7 @@ pub(super) fn contents(shared: &Shared, file: &[u8]) -> Result<Vec<Read>> {
     let snapshot = state.snapshot();
     for key in shared.secrets.iter().map(|secret| secret.name.clone()) {
         let secret = find(&key)?;
-        let current = present_version(secret.history.as_deref());
+        let current = current_version(secret.history.as_deref());
         let data = state.secret_payload(&secret.id);
         let value = data.and_then(|data| Workload::value_of(&data));
         let value = value.with_context(|| format!("secret {key} has the wrong data"))?;

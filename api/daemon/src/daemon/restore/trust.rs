@@ -88,8 +88,8 @@ fn choose_restored_root(
         .root_ca
         .as_ref()
         .ok_or("the backup does not contain a root certificate")?;
-    let chain = &cluster.signing_way;
-    let present = match root.ca_key.as_slice() {
+    let chain = &cluster.issuer_chain;
+    let current = match root.ca_key.as_slice() {
         // The cluster uses an external CA, which this manager can't call until it has a
         // certificate.
         [] => None,
@@ -100,7 +100,7 @@ fn choose_restored_root(
             )
             .ok(),
     };
-    let Some(authority) = present else {
+    let Some(authority) = current else {
         let authority = RootAuthority::generate(now)?;
         let replaced = RestoredRoot::Replaced(Box::new(RootCa {
             ca_key: authority.key_pem().as_bytes().to_vec(),

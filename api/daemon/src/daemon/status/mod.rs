@@ -199,7 +199,7 @@ impl Daemon {
                 message: warning.message.clone(),
                 severity: warning.severity.map_or("", |it| it.name()).to_owned(),
             });
-        let configured: Vec<_> = config.live.borrow().unlock.ways().collect();
+        let configured: Vec<_> = config.live.borrow().unlock.methods().collect();
         let has_metrics_address = config.live.borrow().metrics_addr.is_some();
         let expiration = config
             .tcp
@@ -225,7 +225,7 @@ impl Daemon {
 
     fn host_warnings(
         &self,
-        ways: &[UnlockMethodInfo],
+        methods: &[UnlockMethodInfo],
         engine: Option<&HostEngine>,
     ) -> Vec<Warning> {
         let mut warnings = Vec::new();
@@ -244,7 +244,7 @@ impl Daemon {
         ]));
         let metrics_error = self.context.metrics_error.lock().clone();
         warnings.extend(coded(WarningCode::MetricsOff, metrics_error));
-        let failing = ways.iter().flat_map(|way| &way.problem);
+        let failing = methods.iter().flat_map(|method| &method.problem);
         warnings.extend(coded(WarningCode::UnlockMethodFailing, failing));
         warnings.extend(self.unlock_warnings());
         let identities = self.context.identities.summary();
@@ -389,13 +389,13 @@ impl Daemon {
         let settings = self.context.config.live.borrow().unlock.clone();
         let has_peers = self.context.has_machine_file() || states.has_peers();
         let peers = has_peers.then_some(UnlockMethod::Peers);
-        let ways = settings.ways().chain(peers).filter_map(|way| {
-            let (from, protection) = settings.describe(way)?;
+        let methods = settings.methods().chain(peers).filter_map(|method| {
+            let (from, protection) = settings.describe(method)?;
             Some(UnlockMethodInfo {
-                way: way.name(),
+                method: method.name(),
                 from,
                 protection,
-                problem: self.unlock_problem(way),
+                problem: self.unlock_problem(method),
             })
         });
         let shares = self.manager().ok().and_then(|manager| {
@@ -405,12 +405,12 @@ impl Daemon {
             })
         });
         let shares = shares.map(|(threshold, shares)| UnlockMethodInfo {
-            way: UnlockMethod::Shares.name(),
+            method: UnlockMethod::Shares.name(),
             from: format!("{threshold} of {shares} shares"),
             protection: "this protects the key unless that many share holders collude",
             problem: None,
         });
-        ways.chain(shares).collect()
+        methods.chain(shares).collect()
     }
 }
 

@@ -64,13 +64,20 @@ impl Daemon {
             .context
             .has_machine_file()
             .then_some(UnlockMethod::Peers);
-        for way in settings.ways().chain(peers) {
-            let problem = match self.try_method(settings, way).await {
+        for method in settings.methods().chain(peers) {
+            let problem = match self.try_method(settings, method).await {
                 Ok(()) => return true,
                 Err(problem) => problem,
             };
-            if self.context.unlock_methods.set(way, Some(problem.clone())) {
-                tracing::warn!(way = way.name(), "this manager is still locked: {problem}");
+            if self
+                .context
+                .unlock_methods
+                .set(method, Some(problem.clone()))
+            {
+                tracing::warn!(
+                    way = method.name(),
+                    "this manager is still locked: {problem}"
+                );
             }
         }
         false
@@ -79,9 +86,9 @@ impl Daemon {
     async fn try_method(
         self: &Arc<Daemon>,
         settings: &UnlockSettings,
-        way: UnlockMethod,
+        method: UnlockMethod,
     ) -> Result<(), String> {
-        let keys = match way {
+        let keys = match method {
             UnlockMethod::Peers => match self.context.ask_managers().await {
                 Ok(keys) => keys,
                 // A locked manager doesn't listen, so the error's advice would mislead.
@@ -91,17 +98,17 @@ impl Daemon {
                 }
                 Err(error) => return Err(chain_text(&error)),
             },
-            way => settings.fetch(way).await?,
+            method => settings.fetch(method).await?,
         };
-        let from = settings.describe(way).map(|(from, _)| from);
+        let from = settings.describe(method).map(|(from, _)| from);
         let from = from.unwrap_or_default();
         let daemon = Arc::clone(self);
         // Spawned so that a daemon shutdown doesn't drop a partially started manager.
         let unlocking =
-            tokio::spawn(async move { daemon.unlock_with_saved(&keys, way, from).await });
+            tokio::spawn(async move { daemon.unlock_with_saved(&keys, method, from).await });
         match unlocking.await.map_err(|error| error.to_string())? {
             Ok(()) => Ok(()),
-            Err(ClusterError::WrongUnlockKey) => Err(settings.outdated(way, true)),
+            Err(ClusterError::WrongUnlockKey) => Err(settings.outdated(method, true)),
             Err(error) => Err(chain_text(&error)),
         }
     }

@@ -41,8 +41,8 @@ impl Daemon {
         let opened = if is_for_takeover {
             self.unlock_move(key)
         } else {
-            let (way, from) = (UnlockMethod::Operator, "the unlock key".to_owned());
-            self.open_locked(&mut control, key, way, from).await
+            let (method, from) = (UnlockMethod::Operator, "the unlock key".to_owned());
+            self.open_locked(&mut control, key, method, from).await
         };
         if matches!(opened, Err(ClusterError::WrongUnlockKey)) {
             *self.unlock_failed.lock() = Some(tokio::time::Instant::now());
@@ -69,7 +69,7 @@ impl Daemon {
     pub(crate) async fn unlock_with_saved(
         self: &Arc<Daemon>,
         keys: &[UnlockKey],
-        way: UnlockMethod,
+        method: UnlockMethod,
         from: String,
     ) -> Result<(), ClusterError> {
         let mut control = self.control.lock().await;
@@ -82,7 +82,7 @@ impl Daemon {
         match right {
             Some(key) => {
                 let key = key.duplicate();
-                self.open_locked(&mut control, key, way, from).await
+                self.open_locked(&mut control, key, method, from).await
             }
             None => Err(ClusterError::WrongUnlockKey),
         }
@@ -94,7 +94,7 @@ impl Daemon {
         self: &Arc<Daemon>,
         control: &mut Control,
         key: UnlockKey,
-        way: UnlockMethod,
+        method: UnlockMethod,
         from: String,
     ) -> Result<(), ClusterError> {
         let file = self
@@ -106,7 +106,7 @@ impl Daemon {
         match self.member_from_files(file, Some(key)).await {
             Ok(member) => {
                 self.enter_member_state(control, member);
-                self.record_unlock(way, from);
+                self.record_unlock(method, from);
                 Ok(())
             }
             Err(error) => {
@@ -121,11 +121,11 @@ impl Daemon {
             }
         }
     }
-    fn record_unlock(&self, way: UnlockMethod, from: String) {
-        tracing::info!(way = way.name(), %from, "this manager was unlocked");
+    fn record_unlock(&self, method: UnlockMethod, from: String) {
+        tracing::info!(way = method.name(), %from, "this manager was unlocked");
         let entry = Unlocked {
             at: self.now(),
-            way: way.name().to_owned(),
+            method: method.name().to_owned(),
             from,
         };
         let (disk, root) = (&*self.context.config.disk, self.context.storage.root.path());

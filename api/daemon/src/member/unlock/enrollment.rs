@@ -66,9 +66,9 @@ impl LocalManager {
             }
             _ => CHECK_INTERVAL,
         };
-        let ways = &self.context.unlock_methods;
-        ways.set_peers(
-            self.context.has_machine_file() || ways.problem(UnlockMethod::Peers).is_some(),
+        let methods = &self.context.unlock_methods;
+        methods.set_peers(
+            self.context.has_machine_file() || methods.problem(UnlockMethod::Peers).is_some(),
         );
         pause
     }

@@ -156,12 +156,12 @@ impl LocalManager {
     async fn check_method(
         &self,
         settings: &UnlockSettings,
-        way: UnlockMethod,
+        method: UnlockMethod,
         held: &UnlockKey,
         obsolete: &[UnlockKey],
     ) -> Result<(), Behind> {
-        let mut found = self.read_store(settings, way).await;
-        let updated = match settings.store(way) {
+        let mut found = self.read_store(settings, method).await;
+        let updated = match settings.store(method) {
             Some(store) => {
                 self.update_store(store, held, found.as_deref().ok(), obsolete)
                     .await
@@ -169,25 +169,25 @@ impl LocalManager {
             None => Ok(false),
         };
         if updated == Ok(true) {
-            found = self.read_store(settings, way).await;
+            found = self.read_store(settings, method).await;
         }
         let has_key = found.as_ref().is_ok_and(|found| found.contains(held));
-        self.record_write(way, has_key, &updated);
+        self.record_write(method, has_key, &updated);
         let is_behind = matches!(updated, Err(NotStored::Unconfirmed | NotStored::Superseded));
         let problem = match (found, updated) {
             (_, Err(NotStored::Failed(problem))) | (Err(problem), _) => Some(problem),
             (Ok(found), _) if found.contains(held) => None,
-            (Ok(_), Ok(_)) => Some(settings.outdated(way, false)),
+            (Ok(_), Ok(_)) => Some(settings.outdated(method, false)),
             (Ok(_), Err(_)) => Some(format!(
                 "{} does not unlock this manager, and the stored key won't be updated until the \
                  manager catches up with the cluster; keep this manager running until it reaches \
                  the leader",
                 settings
-                    .describe(way)
+                    .describe(method)
                     .map_or_else(String::new, |(from, _)| from)
             )),
         };
-        self.report_unlock_problem(way, problem);
+        self.report_unlock_problem(method, problem);
         if is_behind { Err(Behind) } else { Ok(()) }
     }
 
@@ -239,9 +239,9 @@ impl LocalManager {
         let Some((manager, node_id)) = self.manager_and_id() else {
             return Ok(());
         };
-        let mut ways = self.unlock_settings().ways();
-        let is_unsaved =
-            held.key.is_some() && ways.any(|way| self.stores.unsaved.lock().contains(&way));
+        let mut methods = self.unlock_settings().methods();
+        let is_unsaved = held.key.is_some()
+            && methods.any(|method| self.stores.unsaved.lock().contains(&method));
         let due = manager.read(|state| {
             let node = state.node(&node_id)?;
             let save_failed = is_unsaved && state.cluster()?.feature_level >= TRUST_LEVEL;

@@ -15,7 +15,7 @@ impl LocalManager {
         if let Ok(guard) = Arc::clone(&running).try_lock_owned() {
             let this = Arc::clone(&self);
             tokio::spawn(async move {
-                for method in this.unlock_settings().ways() {
+                for method in this.unlock_settings().methods() {
                     this.stopped
                         .run_until_cancelled(this.record_result(method))
                         .await;

@@ -58,8 +58,8 @@ pub(crate) enum NotStored {
 
 impl UnlockSettings {
     /// Returns the store that a method reads its key from, if the daemon can write to it.
-    pub(super) fn store(&self, way: UnlockMethod) -> Option<Store<'_>> {
-        match (way, &self.key_file) {
+    pub(super) fn store(&self, method: UnlockMethod) -> Option<Store<'_>> {
+        match (method, &self.key_file) {
             (UnlockMethod::KeyFile, Some(place @ KeyLocation::File(_))) => Some(Store::File(place)),
             _ => self.save_command.as_ref().map(Store::Command),
         }
@@ -103,8 +103,8 @@ impl LocalManager {
         let settings = self.unlock_settings();
         // Handle the key command first. A systemd credential may be updated by the same save
         // command, and only the key command can read back what was saved.
-        for way in settings.ways().collect::<Vec<_>>().into_iter().rev() {
-            let Some(store) = settings.store(way) else {
+        for method in settings.methods().collect::<Vec<_>>().into_iter().rev() {
+            let Some(store) = settings.store(method) else {
                 continue;
             };
             let last_saved = self.stores.last_saved();
@@ -112,23 +112,25 @@ impl LocalManager {
                 continue;
             }
             // The store may hold another cluster's keys, for example after a restore from backup.
-            let found = self.read_store(&settings, way).await.ok();
+            let found = self.read_store(&settings, method).await.ok();
             let keys = match &found {
                 Some(found) => plan_keys(next, found, &obsolete),
                 None => Some(newest_first(next, held.key.iter().chain(&last_saved))),
             };
             let Some(keys) = keys else {
                 if let Err(NotStored::Failed(problem)) = self.sync_store(store).await {
-                    self.report_unlock_problem(way, Some(problem));
+                    self.report_unlock_problem(method, Some(problem));
                 }
                 continue;
             };
             let written = self.write_store(store, next, &keys).await;
             let had_key = found.as_ref().is_some_and(|found| found.contains(next));
-            self.record_write(way, had_key, &written);
+            self.record_write(method, had_key, &written);
             match written {
-                Ok(_) => self.report_unlock_problem(way, None),
-                Err(NotStored::Failed(problem)) => self.report_unlock_problem(way, Some(problem)),
+                Ok(_) => self.report_unlock_problem(method, None),
+                Err(NotStored::Failed(problem)) => {
+                    self.report_unlock_problem(method, Some(problem))
+                }
                 Err(behind) => return Err(behind),
             }
         }
@@ -138,15 +140,15 @@ impl LocalManager {
     /// Records whether a failed write left a method's store without the current key.
     pub(super) fn record_write(
         &self,
-        way: UnlockMethod,
+        method: UnlockMethod,
         has_key: bool,
         written: &Result<bool, NotStored>,
     ) {
         let mut unsaved = self.stores.unsaved.lock();
         if has_key || *written == Ok(true) {
-            unsaved.remove(&way);
+            unsaved.remove(&method);
         } else if matches!(written, Err(NotStored::Failed(_))) {
-            unsaved.insert(way);
+            unsaved.insert(method);
         }
     }
 
@@ -154,7 +156,7 @@ impl LocalManager {
     pub(super) async fn read_store(
         &self,
         settings: &UnlockSettings,
-        way: UnlockMethod,
+        method: UnlockMethod,
     ) -> Result<Vec<UnlockKey>, String> {
         // Every write is based on a read, so this also orders the writes after the orphan's.
         let running = RunningSave::in_dir(self.context.storage.root.path());
@@ -163,13 +165,15 @@ impl LocalManager {
             .get_or_init(|| running.end_orphan())
             .await;
         // A replaced systemd credential isn't visible until a restart, so use the keys last saved.
-        if way == UnlockMethod::KeyFile && matches!(settings.store(way), Some(Store::Command(_))) {
+        if method == UnlockMethod::KeyFile
+            && matches!(settings.store(method), Some(Store::Command(_)))
+        {
             let saved = self.stores.last_saved();
             if !saved.is_empty() {
                 return Ok(saved);
             }
         }
-        settings.fetch(way).await
+        settings.fetch(method).await
     }
 
     /// Replaces a store's keys if `current` is still the cluster's key. The caller must hold
@@ -263,10 +267,10 @@ impl LocalManager {
     }
 
     /// Sets or clears a method's problem, and logs the problem if it is new.
-    pub(super) fn report_unlock_problem(&self, way: UnlockMethod, problem: Option<String>) {
-        let is_news = self.context.unlock_methods.set(way, problem.clone());
+    pub(super) fn report_unlock_problem(&self, method: UnlockMethod, problem: Option<String>) {
+        let is_news = self.context.unlock_methods.set(method, problem.clone());
         if let Some(problem) = problem.filter(|_| is_news) {
-            tracing::warn!(way = way.name(), "{problem}");
+            tracing::warn!(way = method.name(), "{problem}");
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use super::{policy, web};
 use crate::{
-    REVOCATION_LEVEL, feature_level_plugin,
+    RELEASE_0_4_LEVEL, feature_level_plugin,
     objects::{
         NativePolicy::{Any, NonRoot, Off},
         PluginDescription, SetNativeLimit,
@@ -14,7 +14,7 @@ use crate::{
 
 #[test]
 fn the_stricter_of_the_native_limit_and_the_nodes_setting_applies() {
-    let (new, old) = (REVOCATION_LEVEL, REVOCATION_LEVEL - 1);
+    let (new, old) = (RELEASE_0_4_LEVEL, RELEASE_0_4_LEVEL - 1);
     let by_limit = Some("the cluster's --native-tasks limit");
     for (own, level, limit, user, effective, reason) in [
         ("any", new, Any, "", Any, None),

@@ -426,7 +426,7 @@ fn replace_tests_a_value_that_the_tasks_have_but_never_read() {
             }
         });
         let history = simulation.world.state.history(OBJECTS[0]).unwrap();
-        assert_eq!((history.present, history.last), (expected, 3));
+        assert_eq!((history.current, history.last), (expected, 3));
         assert_eq!(holders(&simulation, "a", expected), 3);
         // The next version is delivered in place again.
         let newest = |simulation: &Simulation| {

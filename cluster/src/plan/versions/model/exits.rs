@@ -85,7 +85,7 @@ fn programs_that_exit_with_0_never_lose_a_second_replica() {
                 .history(PayloadId::secret("pw"))
                 .unwrap();
             if is_one_off || has_check {
-                assert_eq!(history.present, 1, "2: {case}");
+                assert_eq!(history.current, 1, "2: {case}");
             } else {
                 assert!(!history.current().unwrap().trials.is_empty(), "4: {case}");
             }
@@ -299,7 +299,7 @@ fn a_one_off_task_that_a_deploy_starts_again_may_complete() {
             .state
             .history(PayloadId::secret("pw"))
             .unwrap();
-        assert_eq!(history.present, version);
+        assert_eq!(history.current, version);
         assert!(!history.is_rejected(version));
         assert_eq!(simulation.world.running("a"), 0);
         simulation.check_delivered(OBJECTS[0]);
@@ -324,7 +324,7 @@ fn a_new_task_in_a_pinned_service_triggers_a_rollback_only_within_an_hour() {
             .history(PayloadId::secret("pw"))
             .unwrap();
         assert_eq!(history.is_rejected(2), is_rolled_back, "{wait}");
-        assert_eq!(history.present == 1, is_rolled_back, "{wait}");
+        assert_eq!(history.current == 1, is_rolled_back, "{wait}");
     }
 }
 

@@ -65,7 +65,7 @@ impl Simulation {
                 self.world.state.full_history(object).unwrap(),
                 &self.records[id],
             );
-            assert_eq!(history.present, record.current(), "1, 10");
+            assert_eq!(history.current, record.current(), "1, 10");
             assert!(history.numbers().eq(record.kept.keys().copied()), "7");
             for (version, data) in &record.kept {
                 assert_eq!(
