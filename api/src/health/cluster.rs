@@ -9,7 +9,7 @@ use waxseal_ca::Verifier;
 use waxseal_cluster::{
     SigningCa, State, awaits_own_engine, counted, date_time,
     objects::{Cluster, KeyRotation, NodeRole, recovery::Cause},
-    plan::{is_uncertified, nodes_without_newest_keys},
+    plan::{is_rejected_join, is_uncertified, nodes_without_newest_keys},
     trust::{
         admission::{Blocker, blockers},
         ca_change::{is_signer_leaked, verifier_of},
@@ -38,7 +38,8 @@ pub(super) fn check(inputs: &Inputs, state: &State, findings: &mut Vec<Finding>)
         let text = format!("no certificates have been signed since {since}: {error}");
         let found = finding(Code::ExternalCaFailing, text);
         // A certificate that is about to expire has its own finding.
-        if state.nodes().any(|node| is_uncertified(node)) {
+        let mut joins = (state.nodes()).filter(|it| is_uncertified(it) && !is_rejected_join(it));
+        if joins.any(|node| inputs.is_within(node.meta().created_at, WORK_TIME)) {
             found.severity(Severity::Critical)
         } else {
             found

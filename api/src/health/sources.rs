@@ -31,7 +31,11 @@ pub(super) fn check(inputs: &Inputs, state: &State, findings: &mut Vec<Finding>)
             continue;
         };
         let (name, error) = (secret_name(secret), &report.error);
-        let severity = || severity(inputs, state, secret, report);
+        let severity = || match origin.generated() {
+            // Only Waxseal changes a generated value, so the old one still works.
+            Some(_) => Severity::Warning,
+            None => severity(inputs, state, secret, report),
+        };
         let text = match origin.generated() {
             _ if !report.is_failing() || !inputs.scope().owns(name) => None,
             Some(_) => Some(format!(

@@ -22,7 +22,7 @@ use waxseal_cluster::{
 use super::{Inputs, Refine};
 
 /// A step that involves one running node, such as a promotion, normally takes a few seconds.
-const STEP_TIME: Duration = Duration::seconds(30);
+pub(super) const STEP_TIME: Duration = Duration::seconds(30);
 /// A rotation, a certificate order, or a store's restart that takes longer probably needs help.
 pub(super) const WORK_TIME: Duration = Duration::minutes(10);
 /// With this much time left, a retry doesn't need attention yet.
@@ -48,10 +48,15 @@ impl Inputs<'_> {
         usual_time: Duration,
         finding: Finding,
     ) -> Finding {
-        match since.as_ref().and_then(date_time) {
-            Some(since) if (self.now - since).abs() <= usual_time => finding.in_progress(),
-            _ => finding,
+        if self.is_within(since, usual_time) {
+            finding.in_progress()
+        } else {
+            finding
         }
+    }
+
+    pub(super) fn is_within(&self, since: Option<Timestamp>, limit: Duration) -> bool {
+        (since.as_ref().and_then(date_time)).is_some_and(|since| (self.now - since).abs() <= limit)
     }
 }
 

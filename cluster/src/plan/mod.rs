@@ -65,11 +65,12 @@ pub use rotation::{rotation_view, unprepared_nodes};
 pub use scheduler::{
     constraint::{Constraint, ConstraintError, Operator, parse_constraints, satisfies_all},
     filter::breaks_native_policy,
-    obstacle::{Obstacle, service_obstacle},
+    obstacle::{Obstacle, obstacle_on_available_nodes, service_obstacle},
     schedule, unplaceable,
 };
 pub use shortfall::{
-    Shortfall, ShortfallCause, has_only_finished, shortfall, stalled_update, update_failure,
+    Shortfall, ShortfallCause, has_only_finished, has_working_previous_spec, is_fully_updated,
+    shortfall, stalled_update, update_failure,
 };
 pub use task::{Place, attachments, build_task, is_current};
 pub use versions::{

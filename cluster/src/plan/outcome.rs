@@ -7,7 +7,7 @@ use super::{
     times::{clamped_duration, opt_date_time},
 };
 use crate::{
-    objects::{ExitHealth, Task, TaskState, restart_policy::Condition},
+    objects::{ExitHealth, HealthConfig, Task, TaskState, restart_policy::Condition},
     observed_state,
 };
 
@@ -17,8 +17,8 @@ pub(super) const SERVER_RUN_TIME: Duration = Duration::HOUR;
 const DEFAULT_DELAY: Duration = Duration::seconds(5);
 /// Added to twice the longest failed run, because even very short runs vary in length.
 const RECOVERY_MARGIN: Duration = Duration::seconds(5);
-/// The exit codes that Docker Engine records for a container that it couldn't start. A stock
-/// engine reports nothing else that distinguishes this from a crash.
+/// The exit codes that Docker Engine records for a container that it couldn't start. On a stock
+/// engine, only the text of the error distinguishes this from a crash.
 const START_FAILURES: [i32; 3] = [126, 127, 128];
 
 /// What has happened to a task, according to its status alone.
@@ -67,7 +67,10 @@ pub fn outcome(task: &Task) -> Outcome {
 /// Returns the error that ended a task, or that keeps it from starting.
 pub fn task_error(task: &Task) -> &str {
     match (outcome(task), task.status().err.as_str()) {
-        (Outcome::Unhealthy { .. }, _) => "its container became unhealthy",
+        // The node explains the exit if the health check may have lacked the task's variables.
+        (Outcome::Unhealthy { .. }, error) if error.is_empty() || task.variables.is_empty() => {
+            "its container became unhealthy"
+        }
         (_, "") if observed_state(task) == TaskState::Complete => "its program exited with 0",
         (_, "") => "the node gave no reason",
         (_, error) => error.trim_start_matches("task: "),
@@ -101,13 +104,20 @@ pub(super) fn restart_delay(task: &Task) -> Option<Duration> {
     (policy.condition() == Condition::Any).then_some(delay)
 }
 
+/// Returns how long the health check in a task's spec can take to fail, or zero if there is none.
+pub(super) fn declared_check_time(task: &Task) -> Duration {
+    let declared = task.spec().container().healthcheck.as_ref();
+    declared.map_or(Duration::ZERO, HealthConfig::time_to_fail)
+}
+
 /// An exit with 0 is a failure too if the program was meant to keep running. Many servers exit with
-/// 0 when their engine stops them.
+/// 0 when their engine stops them, and a stock engine doesn't report that they were unhealthy.
 pub(super) fn has_failed(task: &Task) -> bool {
     let is_server = || {
         let is_long = run_time(task) >= SERVER_RUN_TIME;
         restart_delay(task).map_or(is_long, |delay| delay <= DEFAULT_DELAY)
             || !task.endpoint().ports.is_empty()
+            || exit_health(task) == ExitHealth::Unknown && !declared_check_time(task).is_zero()
     };
     exited_on_its_own(task) && (outcome(task) != Outcome::Completed || is_server())
 }

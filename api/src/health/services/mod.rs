@@ -16,14 +16,14 @@ use waxseal_cluster::{
         update_status,
     },
     plan::{
-        Shortfall, ShortfallCause, has_only_finished, is_current, is_job, is_wanted,
-        rollback_blocker, service_obstacle, shortfall, stalled_update, task_error, unplaceable,
-        update_failure,
+        Shortfall, ShortfallCause, has_only_finished, has_working_previous_spec, is_current,
+        is_fully_updated, is_job, is_wanted, rollback_blocker, service_obstacle, shortfall,
+        stalled_update, task_error, unplaceable, update_failure,
     },
     service_name, shell_word, variables,
 };
 
-use super::{Inputs, Refine, finding, secrets::roll_back, subject};
+use super::{Inputs, Refine, finding, secrets::roll_back, subject, urgency::STEP_TIME};
 
 /// The port on which engines exchange network information.
 const GOSSIP_PORT: u32 = 7946;
@@ -42,9 +42,10 @@ pub(super) fn check(inputs: &Inputs, state: &State, findings: &mut Vec<Finding>)
                 without_nodes(inputs, state, service).or_else(|| stalled(inputs, state, service))
             }
         };
+        let paused = paused_update(state, service, missing.is_none());
         let found = missing
             .into_iter()
-            .chain(paused_update(state, service))
+            .chain(paused)
             .chain(missing_variables(state, service))
             .chain(port_conflict(service, &reserved));
         findings.extend(found.map(|finding| finding.about(subject("service", &service.id, name))));
@@ -110,6 +111,10 @@ fn missing_tasks(
     let found = match shortfall.cause {
         ShortfallCause::Starting => finding(Code::ServiceStarting, text).in_progress(),
         ShortfallCause::Finished => finding(code, text).severity(Severity::Notice),
+        // A service without any task has an outage, however soon that ends.
+        ShortfallCause::Retrying(task) if available > 0 || is_job(service) => {
+            inputs.unless_overdue(task.status().applied_at, STEP_TIME, finding(code, text))
+        }
         ShortfallCause::Unstable(_) => {
             finding(Code::ServiceUnstable, format!("in {noun} {name}, {reason}"))
         }
@@ -127,11 +132,14 @@ fn without_nodes(inputs: &Inputs, state: &State, service: &Service) -> Option<Fi
     let obstacle = service_obstacle(state, service, inputs.now)?;
     let (reason, fix) = obstacles::explain(inputs, state, service, obstacle, &status);
     let text = format!("service {} has no tasks: {reason}", service_name(service));
-    let found = finding(Code::ServiceWithoutNodes, text).fix(fix);
+    let mut found = finding(Code::ServiceWithoutNodes, text).fix(fix);
+    if obstacle.unavailable_node().is_some() {
+        found = found.severity(Severity::Warning);
+    }
     Some(found.inspect(&["service", "inspect", service_name(service)]))
 }
 
-fn paused_update(state: &State, service: &Service) -> Option<Finding> {
+fn paused_update(state: &State, service: &Service, has_all_tasks: bool) -> Option<Finding> {
     use update_status::State::{Paused, RollbackPaused};
     let status = service.update_status.as_ref()?;
     let name = service_name(service);
@@ -143,23 +151,26 @@ fn paused_update(state: &State, service: &Service) -> Option<Finding> {
         );
         let text = format!("the update of service {name} is paused: {reason}");
         let word = shell_word(name);
-        // Undoing a rollback would restore the settings that failed in the first place.
-        let can_roll_back = status.state() == Paused && service.previous_spec.is_some();
-        let next = match rollback_blocker(state, service) {
-            _ if status.versions_only => format!(
-                "correct or roll back the secret or config that changed, and run docker service \
-                 update {word}"
-            ),
-            _ if !can_roll_back => "correct the service and update it again".to_owned(),
-            Some(refusal) => format!(
-                "correct the service and update it again, because it can't be rolled back: {refusal}"
-            ),
-            None => format!(
-                "correct the service and update it again, or roll it back with docker service \
-                 rollback {word}"
-            ),
-        };
         let found = finding(Code::ServiceUpdatePaused, text);
+        let resume = format!("docker service update {word}");
+        if has_all_tasks && !status.versions_only && is_fully_updated(state, service) {
+            return found.severity(Severity::Notice).fix(format!(
+                "all of its tasks are updated and running; to end the update, run {resume}"
+            ));
+        }
+        let correct = format!(
+            "correct the service and update it again (if the cause was temporary, run {resume})"
+        );
+        // Undoing a rollback would restore the settings that failed in the first place.
+        let can_roll_back = status.state() == Paused && has_working_previous_spec(state, service);
+        let next = match rollback_blocker(state, service) {
+            _ if status.versions_only => {
+                format!("correct or roll back the secret or config that changed, and run {resume}")
+            }
+            _ if !can_roll_back => correct,
+            Some(refusal) => format!("{correct}, because it can't be rolled back: {refusal}"),
+            None => format!("{correct}, or roll it back with docker service rollback {word}"),
+        };
         let mut tasks = state.tasks_of_service(&service.id);
         match tasks.find_map(|task| causes::rejected_value(state, task)) {
             Some((kind, name)) if status.versions_only => roll_back(found, kind, name),

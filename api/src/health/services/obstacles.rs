@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use waxseal_cluster::{
     State,
-    objects::{Node, Service, Task, mount},
+    objects::{Node, Service, Task, mount, service_spec::Mode},
     plan::{Obstacle, parse_constraints},
     service_name, shell_word,
 };
@@ -31,7 +31,15 @@ pub(super) fn explain(
             ),
         )
     };
-    let quoted = |fix: &str| (status.to_owned(), fix.to_owned());
+    // Another node doesn't help a global service, which needs a task on each node.
+    let or_add_node = |fix: &str| match service.spec().mode {
+        Some(Mode::Global(_) | Mode::GlobalJob(_)) => fix.to_owned(),
+        _ => format!(
+            "{fix}; otherwise, add a node that can run the task{}",
+            data_caution(service)
+        ),
+    };
+    let quoted = |fix: &str| (status.to_owned(), or_add_node(fix));
     match obstacle {
         Obstacle::Drained(node) => unavailable(node, "drained"),
         Obstacle::Paused(node) => unavailable(node, "paused"),
@@ -54,14 +62,14 @@ pub(super) fn explain(
             format!(
                 "{status}; the task that it replaces keeps running, because the order is start-first"
             ),
-            format!(
+            or_add_node(&format!(
                 "if you can accept a short interruption, run docker service update --update-order \
-                 stop-first {name}; otherwise, add a node that can run the task"
-            ),
+                 stop-first {name}"
+            )),
         ),
         Obstacle::HostPort { port, holder } if holder.service_id == service.id => (
             format!("only one of its tasks can publish host port {port} on each node"),
-            "reduce the number of replicas, or add a node that can run the task".to_owned(),
+            or_add_node("reduce the number of replicas"),
         ),
         Obstacle::HostPort { port, holder } => {
             let other = if inputs.scope().sees::<Task>(state, holder) {
@@ -71,22 +79,21 @@ pub(super) fn explain(
             };
             (
                 format!("{other} already publishes host port {port}"),
-                "publish a different port, or add a node that can run the task".to_owned(),
+                or_add_node("publish a different port"),
             )
         }
         Obstacle::Resources => quoted(
             "check the service's --reserve-cpu and --reserve-memory, and lower them if they are more \
-             than it needs; otherwise, add a node that has enough resources",
+             than it needs",
         ),
-        Obstacle::MaxReplicas => quoted(
-            "reduce the number of replicas, raise the service's --replicas-max-per-node, or add a node",
+        Obstacle::MaxReplicas => {
+            quoted("reduce the number of replicas, or raise the service's --replicas-max-per-node")
+        }
+        Obstacle::Unsupported => quoted("correct the cause of that error"),
+        Obstacle::Queued | Obstacle::Transition => (
+            status.to_owned(),
+            "check that the nodes are connected, and that their old tasks can stop".to_owned(),
         ),
-        Obstacle::Unsupported => {
-            quoted("correct the cause of that error, or add a node that can run the task")
-        }
-        Obstacle::Queued | Obstacle::Transition => {
-            quoted("check that the nodes are connected, and that their old tasks can stop")
-        }
     }
 }
 
@@ -118,20 +125,20 @@ fn constraints(state: &State, service: &Service) -> (String, String) {
             "OLD".to_owned(),
         ),
     };
-    let is_local = |kind| matches!(kind, mount::Type::Volume | mount::Type::Bind);
-    let caution = if spec
-        .container()
-        .mounts
-        .iter()
-        .any(|it| is_local(it.r#type()))
-    {
-        "; keep the service on the node that has its data, because volumes and bind mounts don't move"
-    } else {
-        ""
-    };
+    let caution = data_caution(service);
     let fix = format!(
         "if a constraint is wrong, run docker service update --constraint-rm {wrong} \
          --constraint-add NEW {name}; otherwise, label or add a node so that it matches{caution}"
     );
     (reason, fix)
+}
+
+/// Returns a warning to append to a fix that can move a service to another node.
+fn data_caution(service: &Service) -> &'static str {
+    let mut mounts = service.spec().task().container().mounts.iter();
+    if mounts.any(|it| matches!(it.r#type(), mount::Type::Volume | mount::Type::Bind)) {
+        "; keep the service on the node that has its data, because volumes and bind mounts don't move"
+    } else {
+        ""
+    }
 }

@@ -1,6 +1,8 @@
 //! Finds what keeps a task from getting a node. Findings and rollouts use this result instead of
 //! the text in the task's status.
 
+use std::{cmp::Reverse, collections::BTreeSet};
+
 use time::OffsetDateTime;
 
 use super::{
@@ -12,11 +14,11 @@ use crate::{
     State, is_final,
     objects::{
         Availability, Node, NodeState, Service, Task, TaskState,
-        nodes::{is_member, node_state},
+        nodes::{is_member, node_state, takes_new_tasks},
         tasks::{is_job, is_wanted},
     },
     observed_state,
-    plan::{Place, build_task},
+    plan::{Place, build_task, task::created_at},
 };
 
 /// What keeps a task from the node that comes closest to running it.
@@ -48,32 +50,45 @@ pub enum Obstacle<'a> {
     /// The task needs the host port or the resources of a task that it replaces. With `start-first`,
     /// that task keeps running.
     Predecessor,
-    /// The task is waiting for other tasks of its job to complete.
+    /// The task is waiting for other tasks of jobs to complete.
     Queued,
     /// The task gets a node once another task has stopped, or once the node has reconnected.
     Transition,
 }
 
-impl Obstacle<'_> {
-    /// Returns true if the obstacle goes away without help.
-    pub fn is_temporary(self) -> bool {
-        matches!(self, Obstacle::Queued | Obstacle::Transition)
+impl<'a> Obstacle<'a> {
+    /// Returns the node that could run the task if it were available.
+    pub fn unavailable_node(self) -> Option<&'a Node> {
+        use Obstacle::{Down, Drained, EngineOffline, Paused};
+        match self {
+            EngineOffline(node) | Down(node) | Drained(node) | Paused(node) => Some(node),
+            _ => None,
+        }
     }
 
-    /// A higher rank is closer to running the task.
-    fn rank(self) -> u8 {
-        match self {
+    /// A higher rank is closer to running the task. Among unavailable nodes, that is the node that
+    /// ran the service last, because it may have the service's data.
+    fn rank(self, state: &State, task: &Task) -> (u8, Option<OffsetDateTime>) {
+        let last_run = self.unavailable_node().and_then(|node| {
+            let own = (state.tasks_of_node(&node.id))
+                .filter(|other| other.service_id == task.service_id && other.id != task.id);
+            own.map(|other| created_at(other)).max()
+        });
+        let rank = match self {
             Obstacle::Constraints => 0,
             Obstacle::Unsupported => 1,
             // Many clusters keep their managers drained on purpose.
-            Obstacle::Drained(node) if node.manager_status.is_some() => 2,
+            Obstacle::Drained(node) if node.manager_status.is_some() && last_run.is_none() => 2,
             Obstacle::Resources | Obstacle::MaxReplicas | Obstacle::HostPort { .. } => 3,
-            Obstacle::Drained(_) | Obstacle::Paused(_) => 4,
-            Obstacle::EngineOffline(_) | Obstacle::Down(_) => 5,
-            Obstacle::Predecessor => 6,
-            Obstacle::Queued => 7,
-            Obstacle::Transition => 8,
-        }
+            Obstacle::Drained(_)
+            | Obstacle::Paused(_)
+            | Obstacle::EngineOffline(_)
+            | Obstacle::Down(_) => 4,
+            Obstacle::Predecessor => 5,
+            Obstacle::Queued => 6,
+            Obstacle::Transition => 7,
+        };
+        (rank, last_run)
     }
 }
 
@@ -84,22 +99,25 @@ pub(in crate::plan) fn lacks_node(task: &Task) -> bool {
 
 /// Returns what keeps a task that isn't assigned yet from getting a node.
 pub(in crate::plan) fn obstacle<'a>(state: &'a State, task: &Task) -> Obstacle<'a> {
-    let mut closest = Obstacle::Constraints;
-    let Some(needs) = TaskRequirements::from_task(task, state) else {
-        return closest;
-    };
+    closest(state, task, |_| true).unwrap_or(Obstacle::Constraints)
+}
+
+/// Returns what keeps a task from the available nodes that satisfy its constraints, if there are any.
+pub fn obstacle_on_available_nodes<'a>(state: &'a State, task: &Task) -> Option<Obstacle<'a>> {
+    closest(state, task, takes_new_tasks).filter(|found| found.unavailable_node().is_none())
+}
+
+fn closest<'a>(state: &'a State, task: &Task, filter: fn(&Node) -> bool) -> Option<Obstacle<'a>> {
+    let needs = TaskRequirements::from_task(task, state)?;
     let is_candidate = |node: &Node| {
         (task.node_id.is_empty() || task.node_id == node.id)
             && is_member(node)
+            && filter(node)
             && needs.allows(node)
     };
-    for node in state.nodes().filter(|node| is_candidate(node)) {
-        let found = obstacle_on(state, task, &needs, node);
-        if found.rank() > closest.rank() {
-            closest = found;
-        }
-    }
-    closest
+    let nodes = state.nodes().filter(|node| is_candidate(node));
+    let found = nodes.map(|node| obstacle_on(state, task, &needs, node));
+    found.min_by_key(|found| Reverse(found.rank(state, task)))
 }
 
 /// Returns what would keep a new task of a service from getting a node.
@@ -130,46 +148,61 @@ fn obstacle_on<'a>(
         }
         load
     };
-    let is_stopping = || assigned().any(|other| !is_wanted(other));
+    let stopping = || assigned().filter(|other| !is_wanted(other));
     // 1. Check whether the node could run the task if it had no others.
     let unfit = needs.unfit_if_available(&Load::new(node));
     match unfit {
         None | Some(Unfit::EngineOffline) => {}
-        Some(Unfit::FormerNetwork) if is_stopping() => {}
+        Some(Unfit::FormerNetwork) if stopping().next().is_some() => {}
         Some(Unfit::Resources) => return Obstacle::Resources,
         Some(_) => return Obstacle::Unsupported,
     }
     // 2. Check the tasks that are going to stay on the node.
-    if let Some(reason) = needs.unfit_now(&load_of(&|_| true)) {
-        let is_job = state.service(&task.service_id).is_some_and(|it| is_job(it));
-        let makes_way = |other: &Task| {
-            other.service_id == task.service_id && (is_job || other.slot == task.slot)
-        };
+    let is_job_task = |it: &Task| state.service(&it.service_id).is_some_and(|it| is_job(it));
+    let makes_way = |other: &Task| {
+        is_job_task(task) && is_job_task(other)
+            || other.service_id == task.service_id && other.slot == task.slot
+    };
+    if let Some(reason) = needs.unfit_now(&load_of(&|other| !makes_way(other))) {
         let is_shared =
             |other: &Task| host_ports(other).find(|it| host_ports(task).any(|own| own == *it));
-        let mut holders = assigned().filter(|other| is_wanted(other));
+        let mut holders = assigned().filter(|other| is_wanted(other) && !makes_way(other));
         let holder = holders.find_map(|other| Some((is_shared(other)?.1, other)));
-        let fits_later = needs
-            .unfit_now(&load_of(&|other| !makes_way(other)))
-            .is_none();
         return match (reason, holder) {
-            _ if fits_later && is_job => Obstacle::Queued,
-            _ if fits_later => Obstacle::Predecessor,
             (_, Some((port, holder))) => Obstacle::HostPort { port, holder },
             (Unfit::MaxReplicas, _) => Obstacle::MaxReplicas,
             _ => Obstacle::Resources,
         };
     }
-    // 3. Check the node's state, and the addresses.
+    // 3. Check the addresses, which a stopping task may be about to release.
     let networks: Vec<_> = state.task_overlays(task).collect();
+    let shares_network = |other: &Task| {
+        (state.task_overlays(other)).any(|it| networks.iter().any(|own| own.id == it.id))
+    };
+    if Addresses::new(state).take(&networks, node).is_err() && !stopping().any(shares_network) {
+        return Obstacle::Unsupported;
+    }
+    // 4. Check the node's state, and the tasks that have to make way.
     match (node_state(node), node.spec().availability()) {
         (_, Availability::Drain) => Obstacle::Drained(node),
         (NodeState::Down, _) => Obstacle::Down(node),
         (_, Availability::Pause) => Obstacle::Paused(node),
         _ if unfit == Some(Unfit::EngineOffline) => Obstacle::EngineOffline(node),
-        _ if Addresses::new(state).take(&networks, node).is_err() && !is_stopping() => {
-            Obstacle::Unsupported
+        _ if needs.unfit_now(&load_of(&|_| true)).is_none() => Obstacle::Transition,
+        _ if is_job_task(task) => Obstacle::Queued,
+        _ if task.node_id.is_empty() && is_replacing_another_slot(state, task) => {
+            Obstacle::Transition
         }
-        _ => Obstacle::Transition,
+        _ => Obstacle::Predecessor,
     }
+}
+
+/// Returns true if two tasks of one slot have nodes, as with `start-first`. One of them is going to
+/// stop, which makes room for the task.
+fn is_replacing_another_slot(state: &State, task: &Task) -> bool {
+    let mut slots = BTreeSet::new();
+    let mut placed = (state.tasks_of_service(&task.service_id)).filter(|other| {
+        is_wanted(other) && !is_final(other) && observed_state(other) >= TaskState::Assigned
+    });
+    placed.any(|other| !slots.insert(other.slot))
 }

@@ -8,7 +8,8 @@ use super::{
     is_current,
     orchestrator::{has_ended, is_eligible},
     outcome::{
-        Outcome, has_failed, outcome, recovery_time, restart_delay, run_time, was_interrupted,
+        Outcome, declared_check_time, has_failed, outcome, recovery_time, restart_delay, run_time,
+        was_interrupted,
     },
     scheduler::obstacle::{Obstacle, lacks_node, obstacle},
     task::{created_at, exited_on_its_own, status_time, stop_grace_period},
@@ -54,6 +55,9 @@ pub enum ShortfallCause<'a> {
     Starting,
     /// This task's replacement is running, but the previous tasks failed after several minutes.
     Unstable(&'a Task),
+    /// This task is its slot's first to fail, and is being replaced. It belongs to a job, or it was
+    /// working until then.
+    Retrying(&'a Task),
     /// The task has been starting for too long, or its replacement is overdue.
     Stalled,
     /// The task has stopped, and the restart policy doesn't allow another.
@@ -64,6 +68,8 @@ pub enum ShortfallCause<'a> {
     Restarting(&'a Task),
     /// This task failed, and no replacement is running.
     Failing(&'a Task),
+    /// This task failed, and the restart policy doesn't allow another.
+    GaveUp(&'a Task),
 }
 
 impl ShortfallCause<'_> {
@@ -72,10 +78,12 @@ impl ShortfallCause<'_> {
             ShortfallCause::Finished => 0,
             ShortfallCause::Starting => 1,
             ShortfallCause::Unstable(_) => 2,
-            ShortfallCause::Stalled => 3,
-            ShortfallCause::Ended => 4,
-            ShortfallCause::Unscheduled(..) => 5,
-            ShortfallCause::Restarting(_) | ShortfallCause::Failing(_) => 6,
+            ShortfallCause::Retrying(_) => 3,
+            ShortfallCause::Stalled => 4,
+            ShortfallCause::Ended => 5,
+            ShortfallCause::Unscheduled(..) => 6,
+            ShortfallCause::Restarting(_) | ShortfallCause::Failing(_) => 7,
+            ShortfallCause::GaveUp(_) => 8,
         }
     }
 }
@@ -143,7 +151,7 @@ pub fn stalled_update<'a>(
     service: &Service,
     now: OffsetDateTime,
 ) -> Option<ShortfallCause<'a>> {
-    use ShortfallCause::{Failing, Stalled, Unscheduled};
+    use ShortfallCause::{Failing, GaveUp, Retrying, Stalled, Unscheduled};
     use update_status::State::{RollbackStarted, Updating};
     let status = service.update_status.as_ref();
     let status = status.filter(|status| matches!(status.state(), Updating | RollbackStarted))?;
@@ -156,8 +164,12 @@ pub fn stalled_update<'a>(
         });
         // A task that failed with a secret's withdrawn version isn't attempted again.
         tasks.retain(|task| !held_withdrawn_version(state, task) || is_wanted(task));
-        slot_cause(state, service, &tasks, &obstacles, now)
-            .filter(|cause| matches!(cause, Stalled | Unscheduled(..) | Failing(_)))
+        slot_cause(state, service, &tasks, &obstacles, now).filter(|cause| {
+            matches!(
+                cause,
+                Stalled | Unscheduled(..) | Failing(_) | GaveUp(_) | Retrying(_)
+            )
+        })
     })
 }
 
@@ -182,13 +194,36 @@ pub fn has_only_finished(state: &State, service: &Service) -> bool {
     let started_at = status.and_then(|status| opt_date_time(status.started_at.as_ref()));
     let slots = slots(state, service);
     let mut new = (slots.values().flatten()).filter(|task| Some(created_at(task)) >= started_at);
-    let newest = || slots.values().filter_map(|tasks| tasks.last());
+    let mut newest = slots.values().filter_map(|tasks| tasks.last());
     !new.any(|task| has_failed(task))
-        && newest().any(|task| observed_state(task) == TaskState::Complete)
-        && newest().all(|task| {
+        && newest.any(|task| observed_state(task) == TaskState::Complete)
+        && is_fully_updated(state, service)
+}
+
+/// Returns true if an update has reached every slot of a service, although it may have paused.
+pub fn is_fully_updated(state: &State, service: &Service) -> bool {
+    slots(state, service).values().all(|tasks| {
+        let live = tasks.iter().filter(|task| is_wanted(task));
+        live.chain(tasks.last()).all(|task| {
             is_current(service, task, state.node(&task.node_id).map(AsRef::as_ref))
                 && !is_replaced(state, service, task)
         })
+    })
+}
+
+/// Returns true if a rollback would give a service different tasks, and those aren't known to fail.
+pub fn has_working_previous_spec(state: &State, service: &Service) -> bool {
+    let Some(previous) = service.previous_spec.as_ref().map(|spec| &spec.task) else {
+        return false;
+    };
+    let tasks = || (state.tasks_of_service(&service.id)).filter(|task| task.spec == *previous);
+    let has_worked = |task: &Task| {
+        observed_state(task) == TaskState::Running && is_wanted(task)
+            || run_time(task) >= SLOW_LOOP_PERIOD
+    };
+    let is_broken = |task: &Task| has_failed(task) && !was_interrupted(task);
+    *previous != service.spec().task
+        && (tasks().any(|task| has_worked(task)) || !tasks().any(|task| is_broken(task)))
 }
 
 /// Remembers the last obstacle. Finding one means looking at every task in the cluster, and a
@@ -215,11 +250,11 @@ fn slot_cause<'a>(
     now: OffsetDateTime,
 ) -> Option<ShortfallCause<'a>> {
     let newest = *tasks.last()?;
-    if is_job(service)
-        && tasks
-            .iter()
-            .any(|task| observed_state(task) == TaskState::Complete)
-    {
+    let has_completed = |task: &&Task| {
+        observed_state(task) == TaskState::Complete
+            && !matches!(outcome(task), Outcome::Unhealthy { .. })
+    };
+    if is_job(service) && tasks.iter().any(has_completed) {
         return None;
     }
     let is_running = |task: &Task| {
@@ -242,17 +277,26 @@ fn slot_cause<'a>(
     let check = newest.spec().container().healthcheck.as_ref();
     let start_period = check.and_then(|check| check.start_period.as_ref());
     let start_period = start_period.map_or(Duration::ZERO, clamped_duration);
-    let waits = start_period.saturating_add(stop_grace_period(newest));
+    let waits = (start_period.saturating_add(declared_check_time(newest)))
+        .saturating_add(stop_grace_period(newest));
     match lacks_node(newest).then(|| obstacles.find(state, newest)) {
         Some(Obstacle::Queued) => return Some(ShortfallCause::Starting),
         Some(Obstacle::Transition) | None => {}
         Some(Obstacle::EngineOffline(node)) if is_engine_joining(node, now) => {}
         Some(obstacle) => return Some(ShortfallCause::Unscheduled(newest, obstacle)),
     }
-    let last_failure = latest_failures(state, tasks).next();
-    Some(match (observed_state(newest), last_failure) {
-        (_, Some(it)) if was_interrupted(it) && has_ended(state, service, tasks, now) => {
-            ShortfallCause::Ended
+    let mut failures = latest_failures(state, tasks);
+    let was_working = |task: &Task| was_interrupted(task) || run_time(task) >= SLOW_LOOP_PERIOD;
+    Some(match (observed_state(newest), failures.next()) {
+        (_, Some(it)) if has_ended(state, service, tasks, now) => {
+            if was_interrupted(it) {
+                ShortfallCause::Ended
+            } else {
+                ShortfallCause::GaveUp(it)
+            }
+        }
+        (_, Some(it)) if (is_job(service) || was_working(it)) && failures.next().is_none() => {
+            ShortfallCause::Retrying(it)
         }
         (_, Some(failure)) => ShortfallCause::Failing(failure),
         (TaskState::Complete, None) if restart_delay(newest).is_none() => ShortfallCause::Finished,

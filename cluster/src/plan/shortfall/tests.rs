@@ -14,16 +14,17 @@ use crate::{
 fn summary(world: &World, id: &str) -> String {
     let found = shortfall(&world.state, world.service(id), world.now);
     found.map_or_else(String::new, |shortfall| {
-        let cause = [
-            "finished",
-            "starting",
-            "unstable",
-            "stalled",
-            "ended",
-            "unscheduled",
-            "failing",
-        ];
-        let cause = cause[usize::from(shortfall.cause.rank())];
+        let cause = match shortfall.cause {
+            ShortfallCause::Finished => "finished",
+            ShortfallCause::Starting => "starting",
+            ShortfallCause::Unstable(_) => "unstable",
+            ShortfallCause::Retrying(_) => "retrying",
+            ShortfallCause::Stalled => "stalled",
+            ShortfallCause::Ended => "ended",
+            ShortfallCause::Unscheduled(..) => "unscheduled",
+            ShortfallCause::Restarting(_) | ShortfallCause::Failing(_) => "failing",
+            ShortfallCause::GaveUp(_) => "gave up",
+        };
         format!("{}/{} {cause}", shortfall.available, shortfall.desired)
     })
 }
@@ -300,6 +301,119 @@ fn a_job_that_waits_for_its_own_tasks_is_not_failing() {
     let id = world.add_service(with_host_port(replicated_job("batch", 2, 2)));
     world.run_for(Duration::HOUR);
     assert_eq!(summary(&world, &id), "1/2 starting");
+}
+
+#[test]
+fn a_job_that_waits_for_another_job_is_not_failing() {
+    let mut world = World::with_nodes(1);
+    world.add_service(with_host_port(replicated_job("first", 1, 1)));
+    world.run();
+    let id = world.add_service(with_host_port(replicated_job("second", 1, 1)));
+    world.run_for(Duration::HOUR);
+    assert_eq!(summary(&world, &id), "0/1 starting");
+}
+
+#[test]
+fn only_the_first_failure_of_a_working_task_is_a_retry() {
+    let mut world = World::with_nodes(1);
+    let id = world.add_service(replicated("web", 1));
+    world.run_for(SLOW_LOOP_PERIOD * 2);
+    for expected in ["0/1 retrying", "0/1 failing"] {
+        end_one(&mut world, &id, TaskState::Failed);
+        assert_eq!(summary(&world, &id), expected);
+        world.run_for(Duration::seconds(6));
+    }
+}
+
+#[test]
+fn an_exit_with_0_is_a_failure_if_an_unreported_health_check_may_explain_it() {
+    let mut task = Task::default();
+    let spec = task.spec.get_or_insert_default();
+    spec.restart = Some(periodic(0));
+    let check = spec
+        .container
+        .get_or_insert_default()
+        .healthcheck
+        .insert(Default::default());
+    check.test = vec!["CMD".into()];
+    let status = task.status.get_or_insert_default();
+    status.set_state(TaskState::Complete);
+    assert!(has_failed(&task));
+    task.status
+        .get_or_insert_default()
+        .set_exit_health(ExitHealth::Healthy);
+    assert!(!has_failed(&task));
+}
+
+/// Starts an update that needs a spare node for each task that it replaces.
+fn start_first(world: &mut World, id: &str) {
+    world.change_service(id, |spec| {
+        let update = spec.update.get_or_insert_default();
+        update.set_order(Order::StartFirst);
+        update.parallelism = 2;
+        task_spec(spec).force_update += 1;
+    });
+    world.settle();
+}
+
+#[test]
+fn an_update_that_takes_turns_on_a_spare_node_is_not_stalled() {
+    let mut world = World::with_nodes(3);
+    let id = world.add_service(with_host_port(replicated("web", 2)));
+    world.run();
+    start_first(&mut world, &id);
+    assert!(world.wanted(&id).iter().any(|task| lacks_node(task)));
+    assert!(stalled_update(&world.state, world.service(&id), world.now).is_none());
+}
+
+#[test]
+fn a_paused_node_is_named_instead_of_the_update_order() {
+    let mut world = World::with_nodes(1);
+    let id = world.add_service(with_host_port(replicated("web", 1)));
+    world.run();
+    world.change_node("n1", |spec| spec.set_availability(Availability::Pause));
+    start_first(&mut world, &id);
+    assert!(matches!(
+        stalled_update(&world.state, world.service(&id), world.now),
+        Some(ShortfallCause::Unscheduled(_, Obstacle::Paused(_)))
+    ));
+}
+
+#[test]
+fn the_unavailable_node_that_ran_the_task_last_is_named_along_with_the_other_obstacle() {
+    let mut world = World::with_nodes(3);
+    world.change_node("n1", |spec| spec.set_availability(Availability::Drain));
+    let id = world.add_service(with_host_port(replicated("web", 2)));
+    world.run();
+    world.change_node("n3", |spec| spec.set_availability(Availability::Drain));
+    world.run();
+    let found = shortfall(&world.state, world.service(&id), world.now).unwrap();
+    let ShortfallCause::Unscheduled(task, Obstacle::Drained(node)) = found.cause else {
+        panic!("{found:?}");
+    };
+    assert_eq!(node.id, "n3");
+    assert!(matches!(
+        crate::plan::obstacle_on_available_nodes(&world.state, task),
+        Some(Obstacle::HostPort { port: 8080, .. })
+    ));
+}
+
+#[test]
+fn a_rollback_is_offered_only_if_it_restores_other_tasks_that_have_not_failed() {
+    let mut world = World::with_nodes(1);
+    let id = world.add_service(replicated("web", 1));
+    world.run_for(Duration::MINUTE);
+    let is_offered = |world: &World| has_working_previous_spec(&world.state, world.service(&id));
+    for expected in [true, false] {
+        world.change_service(&id, |spec| task_spec(spec).force_update += 1);
+        world.run();
+        end_one(&mut world, &id, TaskState::Failed);
+        assert_eq!(is_offered(&world), expected);
+    }
+    world.change_service(&id, |spec| {
+        spec.update.get_or_insert_default().parallelism = 7
+    });
+    assert!(!is_offered(&world));
 }
 
 proptest! {

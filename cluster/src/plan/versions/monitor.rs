@@ -10,11 +10,11 @@ use super::{
 use crate::{
     PayloadId, State,
     objects::{
-        HealthConfig, Task, TaskState, UpdateConfig, VersionRecord, tasks::is_wanted,
-        version_record::Rollout,
+        Task, TaskState, UpdateConfig, VersionRecord, tasks::is_wanted, version_record::Rollout,
     },
     observed_state,
     plan::{
+        outcome::declared_check_time,
         task::{running_since, status_time, stop_grace_period},
         times::{after, clamped_duration, opt_date_time},
     },
@@ -40,11 +40,6 @@ pub(super) fn health_check_time(task: &Task) -> Duration {
 pub fn has_health_check(state: &State, task: &Task) -> bool {
     !declared_check_time(task).is_zero()
         || can_change(state, task) && !health_check_time(task).is_zero()
-}
-
-fn declared_check_time(task: &Task) -> Duration {
-    let declared = task.spec().container().healthcheck.as_ref();
-    declared.map_or(Duration::ZERO, HealthConfig::time_to_fail)
 }
 
 /// Returns how much longer a task is watched for a failure with its version of an object, or `None`

@@ -26,7 +26,7 @@ use crate::{
     plan::{
         orchestrator::tasks_awaiting_restart,
         outcome::{Outcome, outcome},
-        scheduler::obstacle::{lacks_node, obstacle},
+        scheduler::obstacle::{Obstacle, lacks_node, obstacle},
         task::{created_at, status_time},
         times::{after, opt_date_time},
     },
@@ -237,9 +237,9 @@ impl<'a> ServiceView<'a> {
         tasks
     }
 
-    /// Returns true if no node can run a task, and waiting won't change that.
+    /// Returns true if no node can run a task, and none is about to.
     pub(super) fn is_unplaceable(&self, task: &Task) -> bool {
-        lacks_node(task) && !obstacle(self.state, task).is_temporary()
+        lacks_node(task) && !matches!(obstacle(self.state, task), Obstacle::Transition)
     }
 
     /// Returns true if a task was given any version that hasn't passed its trial.

@@ -90,6 +90,11 @@ fn steps(restored: &Restored, unreported: &[String], approves: bool) -> Vec<Stri
              join-token worker` shows TOKEN.\n    waxseal node rejoin --token TOKEN {}",
             (restored.new_address.as_ref()).map_or("THIS_HOST:PORT".to_owned(), shell_word)
         ));
+    } else {
+        steps.push(
+            "If a node joined after the backup, run `waxseal status` on it, and follow the steps."
+                .to_owned(),
+        );
     }
     if restored.waiting > 0 && !approves {
         let waiting = match restored.waiting {
