@@ -977,6 +977,10 @@ pub struct TaskVersions {
     /// Absent if the replica was working, and below feature level 17. Omitted in messages to nodes.
     #[prost(message, optional, tag = "360")]
     pub failures: ::core::option::Option<FailureStreak>,
+    /// Set only in messages to nodes. A nonzero value asks for `VersionReport.has_passed_checks`, and
+    /// is the time that the program gets to react to a change before its health checks count.
+    #[prost(uint64, tag = "400")]
+    pub reaction_millis: u64,
 }
 /// A replica's tasks have kept failing soon after they started, and no version is the known cause.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1067,6 +1071,10 @@ pub struct VersionReport {
     /// Sorted by object ID. An object is omitted if the node can't tell. Requires feature level 17.
     #[prost(message, repeated, tag = "340")]
     pub reads: ::prost::alloc::vec::Vec<ValueRead>,
+    /// True if, since the files last changed, the container has passed as many health checks in a row
+    /// as would have to fail to make it unhealthy. Requires feature level 18.
+    #[prost(bool, tag = "400")]
+    pub has_passed_checks: bool,
 }
 /// Whether a task has read one version of a secret or config.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

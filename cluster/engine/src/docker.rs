@@ -174,6 +174,15 @@ pub enum ContainerState {
     Stopped,
 }
 
+/// The results of a container's latest health checks.
+#[derive(Clone, Debug, Default)]
+pub struct HealthLog {
+    /// How many checks in a row must fail before the container is unhealthy.
+    pub retries: i32,
+    /// When each check started and whether it passed, oldest first. The engine keeps the last five.
+    pub checks: Vec<(OffsetDateTime, bool)>,
+}
+
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 struct Inspected {
@@ -185,6 +194,16 @@ struct Inspected {
 #[serde(rename_all = "PascalCase", default)]
 struct InspectedConfig {
     healthcheck: Option<InspectedCheck>,
+}
+
+impl InspectedConfig {
+    fn failures_needed(&self) -> i32 {
+        let check = HealthConfig {
+            retries: self.healthcheck.as_ref().map_or(0, |check| check.retries),
+            ..HealthConfig::default()
+        };
+        check.failures_needed()
+    }
 }
 
 /// A health check after the engine has merged it with the image's. Times are in nanoseconds.
@@ -236,6 +255,8 @@ struct InspectedHealth {
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct InspectedProbe {
+    #[serde(default)]
+    start: String,
     exit_code: i64,
 }
 
@@ -314,6 +335,22 @@ impl DockerSocket {
         })
     }
 
+    pub(crate) async fn health_log(&self, id: &str) -> Result<HealthLog, DockerError> {
+        let Inspected { state, config } = self.get(&format!("/containers/{id}/json")).await?;
+        let probes = state.health.and_then(|it| it.log).into_iter().flatten();
+        let checks = probes.map(|probe| {
+            let start = OffsetDateTime::parse(&probe.start, &Rfc3339);
+            Ok((
+                start.map_err(|error| self.unreachable(&error))?,
+                probe.exit_code == 0,
+            ))
+        });
+        Ok(HealthLog {
+            retries: config.failures_needed(),
+            checks: checks.collect::<Result<_, DockerError>>()?,
+        })
+    }
+
     /// Returns a path to the directory where the engine puts a container's secrets and configs.
     pub(crate) async fn files_directory(&self, data_root: &Path, name: &str) -> Option<PathBuf> {
         // Unlike a list, an inspection would block until the container has started.
@@ -352,10 +389,6 @@ impl DockerSocket {
         if !state.error.is_empty() {
             return Ok(ExitHealth::Stopped);
         }
-        let check = HealthConfig {
-            retries: config.healthcheck.map_or(0, |check| check.retries),
-            ..HealthConfig::default()
-        };
         let health = state.health.unwrap_or_default();
         // Probes continue while the container stops, and a success resets the count of failures.
         let finished_at = OffsetDateTime::parse(&state.finished_at, &Rfc3339);
@@ -371,7 +404,7 @@ impl DockerSocket {
         let events = serde_json::Deserializer::from_slice(&events).into_iter::<serde_json::Value>();
         let events: Vec<_> = events.map_while(Result::ok).collect();
         // The engine keeps only its latest events, so the count is needed too.
-        let is_unhealthy = health.failing_streak >= check.failures_needed()
+        let is_unhealthy = health.failing_streak >= config.failures_needed()
             || events.iter().any(|fields| {
                 let at = fields["timeNano"].as_i64().map(i128::from);
                 fields["Action"] == UNHEALTHY_EVENT

@@ -62,8 +62,8 @@ pub use crate::{
         statuses::StatusReceiver,
     },
     docker::{
-        ContainerState, DockerError as EngineCallError, DockerSocket, Info as EngineInfo,
-        SwarmInfo as EngineSwarm, TaskContainer,
+        ContainerState, DockerError as EngineCallError, DockerSocket, HealthLog,
+        Info as EngineInfo, SwarmInfo as EngineSwarm, TaskContainer,
     },
     logs::LogStream,
     membership::LIVE_RESTORE_WARNING,
@@ -336,6 +336,11 @@ impl Gate {
         id: &'a str,
     ) -> BoxFuture<'a, Result<ContainerState, EngineCallError>> {
         Box::pin(async move { self.context.docker.container_state(id).await })
+    }
+
+    /// Returns the results of a container's latest health checks, if the engine responds.
+    pub async fn health_log(&self, id: &str) -> Option<HealthLog> {
+        self.context.docker.health_log(id).await.ok()
     }
 
     /// Returns a path to the directory where the engine puts a task's secrets and configs when it

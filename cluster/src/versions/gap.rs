@@ -4,7 +4,8 @@
 use prost_types::Timestamp;
 
 use super::{
-    UNKNOWN_VERSION, Versions, held_version, objects_of, order_number, report_of, wanted_version,
+    UNKNOWN_VERSION, Versions, held_version, objects_of, order_number, policy_of, report_of,
+    wanted_version,
 };
 use crate::{
     PayloadId, State, date_time, is_final,
@@ -127,6 +128,11 @@ impl Versions<'_> {
             (order.changed, order.check) = (changed, check);
             (order.received, order.image_check, order.failures) = (Vec::new(), None, None);
             order.wants_health_check = is_safe;
+            let service = self.state.service(&task.service_id);
+            if let Some(service) = service.filter(|_| is_safe && self.records_passed_checks()) {
+                let millis = policy_of(service).monitor.as_millis();
+                order.reaction_millis = millis.max(1).try_into().unwrap_or(u64::MAX);
+            }
         }
     }
 

@@ -29,6 +29,7 @@ mod gap;
 mod lifetimes;
 mod node;
 mod orders;
+mod policy;
 mod position;
 mod reads;
 mod received;
@@ -51,6 +52,7 @@ pub use orders::{
     wanted_version,
 };
 pub(crate) use orders::{order_number, version_in};
+pub(crate) use policy::{parse_labels, policy_of};
 pub(crate) use received::{held_versions, last_received_change};
 pub(crate) use rejection::ROLLED_BACK;
 pub(crate) use supplied::Supplied;

@@ -62,6 +62,7 @@ impl VersionReport {
     fn end_attempt(&mut self, task: &Task) {
         (self.attempt, self.arriving) = (order_number(task), None);
         (self.problem, self.impossible) = (String::new(), false);
+        self.has_passed_checks = false;
         self.is_unverified |= task.contents().precedes_start;
     }
 

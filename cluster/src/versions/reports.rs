@@ -7,7 +7,7 @@ use super::{
     version_in, wanted_version,
 };
 use crate::{
-    PayloadId,
+    PayloadId, RELEASE_0_5_LEVEL,
     objects::{
         HealthConfig, HeldVersions, ReceivedChange, Task, TaskReport, TaskState, TaskStatus,
         timestamps::micros,
@@ -73,6 +73,10 @@ impl Versions<'_> {
         report
     }
 
+    pub(super) fn records_passed_checks(self) -> bool {
+        self.state.feature_level() >= RELEASE_0_5_LEVEL
+    }
+
     /// Strips anything from a node's report that doesn't apply to the task or the feature level.
     pub(crate) fn sanitize_report(self, task: &Task, status: &mut TaskStatus) {
         let has_cause = match status.state() {
@@ -93,6 +97,7 @@ impl Versions<'_> {
         if !self.state.supports_safe_rollouts() {
             (report.health_check_millis, report.is_unverified) = (0, false);
         }
+        report.has_passed_checks &= self.records_passed_checks();
         self.sanitize_reads(task, report);
         for listed in [&mut report.held, &mut report.arriving]
             .into_iter()

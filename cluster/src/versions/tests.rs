@@ -351,6 +351,24 @@ fn a_value_is_unread_only_while_its_node_would_report_a_read() {
 }
 
 #[test]
+fn passed_checks_need_level_18_and_dont_carry_over_to_the_next_version() {
+    for (level, is_stored) in [(RELEASE_0_4_LEVEL, false), (crate::RELEASE_0_5_LEVEL, true)] {
+        let mut state = with_running_service();
+        set_level(&mut state, level);
+        update(&mut state, "new");
+        let mut report = deliver(&mut state);
+        report.has_passed_checks = true;
+        send(&mut state, &report);
+        let stored = report_of(state.task("t1").unwrap()).unwrap();
+        assert_eq!(stored.has_passed_checks, is_stored);
+        update(&mut state, "newer");
+        order(&mut state);
+        report.begin(state.task("t1").unwrap());
+        assert!(!report.has_passed_checks);
+    }
+}
+
+#[test]
 fn a_read_changes_nothing_else_and_needs_level_17() {
     for (level, stored) in [(RELEASE_0_4_LEVEL - 1, 0), (RELEASE_0_4_LEVEL, 1)] {
         let mut state = with_running_service();

@@ -90,6 +90,10 @@ impl Containers {
         }
     }
 
+    pub(crate) async fn health_log(&self, container: &str) -> Option<waxseal_engine::HealthLog> {
+        self.gate.as_ref()?.health_log(container).await
+    }
+
     /// Stops all containers after the node is removed from its cluster. Returns false if there were
     /// none.
     pub(crate) fn stop_all(&self) -> bool {

@@ -2,6 +2,7 @@
 
 pub(crate) mod containers;
 pub(crate) mod generic_resources;
+mod health_checks;
 pub(crate) mod native;
 pub(crate) mod reads;
 mod templates;

@@ -28,6 +28,7 @@ use waxseal_wire::assignments::AssignedSet;
 use crate::{
     context::AgentContext,
     tasks::{
+        health_checks::PassedChecks,
         native::{
             executor::TaskProcess,
             launch::{SpecError, updated_files},
@@ -42,7 +43,7 @@ const MAX_CHANGES: usize = 16;
 const SLOW_CHANGE: Duration = Duration::from_millis(250);
 /// How often to check whether a starting task is running.
 const START_INTERVAL: Duration = Duration::from_millis(200);
-/// How often to try to read a new container's health check. The shortest trial lasts longer.
+/// How often to read a container's health check and its results. The shortest trial lasts longer.
 const INSPECT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Interval between attempts after a failure.
@@ -106,6 +107,7 @@ pub(crate) async fn deliver_versions(
                 report,
                 files_lock: Arc::default(),
                 failing_since: None,
+                checks: None,
             };
             let running = tokio::spawn(updater.run(assigned.clone(), shared.changes.subscribe()));
             updaters.insert(id, AbortOnDropHandle::new(running));
@@ -128,6 +130,15 @@ struct TaskUpdater {
     /// Held by the thread that works on the files, even after it has timed out.
     files_lock: Arc<Mutex<()>>,
     failing_since: Option<Instant>,
+    checks: Option<CheckWatch>,
+}
+
+/// Watches the health checks that follow a change of a container's files.
+struct CheckWatch {
+    passed: PassedChecks,
+    next_inspection: Instant,
+    /// When the full monitoring period is over.
+    deadline: Instant,
 }
 
 impl Drop for TaskUpdater {
@@ -156,12 +167,14 @@ impl TaskUpdater {
                     self.report_reads(&task);
                 }
                 if let Some(work) = self.report.due(&task) {
+                    self.checks = None;
                     let outcome = self.attempt(&task, work, &assigned).await;
                     retry = self.record(&task, work, outcome);
                 } else if task.contents().wants_health_check && !has_inspected {
                     has_inspected = self.report_health_check(&task).await;
                     retry = (!has_inspected).then_some(INSPECT_INTERVAL);
                 }
+                retry = retry.or(self.watch_checks(&task).await);
                 if !has_watched && self.reads.lacks_watches(&self.context, &task) {
                     has_watched = self.watch_running(&task).await;
                     retry = retry.or((!has_watched).then_some(RETRY_INTERVAL));
@@ -231,6 +244,46 @@ impl TaskUpdater {
             reports.report_versions(&task.id, self.report.clone());
         }
         true
+    }
+
+    /// Tells the managers once a container has passed enough health checks with its current files.
+    /// Returns the delay before the next inspection.
+    async fn watch_checks(&mut self, task: &Task) -> Option<Duration> {
+        let (context, report, now) = (&self.context, &mut self.report, Instant::now());
+        let reaction = Duration::from_millis(task.contents().reaction_millis);
+        let to_fail = Duration::from_millis(report.health_check_millis);
+        if reaction.is_zero()
+            || to_fail.is_zero()
+            || report.has_passed_checks
+            || !report.is_settled(task)
+        {
+            return None;
+        }
+        let state = context.reports.state(task);
+        if state != TaskState::Running {
+            return (state < TaskState::Running).then_some(INSPECT_INTERVAL);
+        }
+        let counts_after = context.now().checked_add(reaction.try_into().ok()?)?;
+        let next_inspection = now.checked_add(reaction)?;
+        let watch = self.checks.get_or_insert(CheckWatch {
+            passed: PassedChecks::starting_after(counts_after),
+            next_inspection,
+            deadline: next_inspection.checked_add(to_fail)?,
+        });
+        if now > watch.deadline {
+            return None;
+        }
+        if now >= watch.next_inspection {
+            watch.next_inspection = now + INSPECT_INTERVAL;
+            let log = context.containers.health_log(&task_name(task)).await;
+            if log.is_some_and(|log| watch.passed.update(&log)) {
+                report.has_passed_checks = true;
+                self.sent.clone_from(report);
+                context.reports.report_versions(&task.id, report.clone());
+                return None;
+            }
+        }
+        Some(watch.next_inspection - now)
     }
 
     /// Reports the outcome of an attempt and returns the delay before the next attempt.

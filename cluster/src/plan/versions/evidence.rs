@@ -20,6 +20,7 @@ use crate::{
         times::{clamped_duration, opt_date_time},
     },
     version_of,
+    versions::report_of,
 };
 
 /// A task that has existed for longer than this is no longer part of a restart loop.
@@ -65,6 +66,12 @@ impl Attempt<'_> {
             Outcome::Completed if self.has_quit() => Evidence::Against,
             Outcome::Completed => Evidence::None,
         }
+    }
+
+    /// Returns true if the task's health checks have shown that the version works, so that the
+    /// monitoring period no longer has to allow for them to fail. Only a Waxseal node can see that.
+    pub(super) fn has_passed_checks(&self) -> bool {
+        report_of(self.task).is_some_and(|report| report.has_passed_checks)
     }
 
     /// Returns true if the task ended while it was being watched, and that end is still relevant.

@@ -23,7 +23,7 @@ mod trial;
 use std::collections::BTreeSet;
 
 use time::OffsetDateTime;
-use waxseal_secrets::{FollowingError, RolloutPolicy};
+use waxseal_secrets::RolloutPolicy;
 
 use self::attempt::Attempt;
 pub use self::{
@@ -56,7 +56,10 @@ use crate::{
         tasks::is_wanted,
     },
     observed_state, version_of,
-    versions::{held_versions, is_confirmed, last_received_change, order_problem, report_of},
+    versions::{
+        held_versions, is_confirmed, last_received_change, order_problem, parse_labels, policy_of,
+        report_of,
+    },
 };
 
 /// The commands that are due, and when to plan again.
@@ -126,11 +129,6 @@ fn objects_of_service(service: &Service) -> impl Iterator<Item = PayloadId<'_>> 
     payloads_of(service.spec().task())
 }
 
-fn parse_labels(spec: &ServiceSpec) -> Result<RolloutPolicy, FollowingError> {
-    let labels = spec.annotations().labels.iter();
-    RolloutPolicy::of_labels(labels.map(|(key, value)| (key.as_str(), value.as_str())))
-}
-
 /// A service together with the rules parsed from its labels.
 struct ServiceView<'a> {
     state: &'a State,
@@ -140,12 +138,10 @@ struct ServiceView<'a> {
 
 impl<'a> ServiceView<'a> {
     fn new(state: &'a State, service: &'a Service) -> ServiceView<'a> {
-        // Invalid labels are rejected when they are set, but older services may have them.
-        let rules = service.spec.iter().find_map(|spec| parse_labels(spec).ok());
         ServiceView {
             state,
             service,
-            rules: rules.unwrap_or_default(),
+            rules: policy_of(service),
         }
     }
 

@@ -120,8 +120,9 @@ impl ServiceView<'_> {
 impl Attempt<'_> {
     /// Returns the length of the monitoring period.
     pub(super) fn period(&self) -> Duration {
-        let (view, has_health) = (self.view, !self.view.overrides("monitor", self.version));
-        view.period(self.task, has_health, self.changed_at().is_none())
+        let has_health = !self.view.overrides("monitor", self.version) && !self.has_passed_checks();
+        self.view
+            .period(self.task, has_health, self.changed_at().is_none())
     }
 
     /// Returns the end of the monitoring period, or `None` if the task hasn't been running yet or

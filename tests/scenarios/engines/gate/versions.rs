@@ -80,6 +80,35 @@ fn containers_see_new_versions_of_a_secret() -> Result<()> {
 
 #[test]
 #[ignore = "needs root and Docker Engine; run tests/run"]
+fn passed_health_checks_end_a_safe_rollout_but_a_late_failure_is_still_caught() -> Result<()> {
+    scenario("gate-passed-checks", |scene| {
+        let swarm = EngineSwarm::gated(scene, 1, 0, &[], &[])?;
+        let (node, docker) = (&swarm.managers.nodes[0], swarm.docker());
+        docker.ok_with_input(&["secret", "create", "pw", "-"], b"right")?;
+        // Without the checks' results, each task would be watched for six hours.
+        let flags = "--secret pw --network host --replicas 2 --stop-signal KILL \
+                     --health-interval 200ms --health-timeout 1h --health-retries 6";
+        // The program passes many checks before it reacts to a bad value.
+        let script = "while busybox grep -q right /run/secrets/pw; do busybox sleep 0.2; done; \
+                      busybox sleep 3; busybox touch /dev/shm/bad; exec busybox sleep 1000";
+        let check = "--health-cmd=[ ! -e /dev/shm/bad ]";
+        create(docker, "db", flags, &[check, "bb:1", "sh", "-c", script])?;
+        eventually("both replicas run", SOON, || {
+            let replicas = say(docker, "service ls --format {{.Replicas}}")?;
+            ensure!(replicas == "2/2", "{replicas}");
+            Ok(())
+        })?;
+        let update = ["secret", "update", "--safe", "pw", "-"];
+        node.cli.ok_with_input(&update, b"right again")?;
+        let said = node.cli.fails_with_input(&update, b"wrong")?;
+        ensure!(said.contains("rolled back to version 2"), "{said}");
+        docker.ok(&["swarm", "leave", "--force"])?;
+        Ok(())
+    })
+}
+
+#[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
 fn an_unhealthy_container_that_exits_with_0_fails_its_trial() -> Result<()> {
     scenario("gate-unhealthy", |scene| {
         let swarm = EngineSwarm::gated(scene, 1, 0, &[], &[])?;
