@@ -11,7 +11,8 @@ use waxseal_api_types::{
     findings::{Finding, Severity},
 };
 use waxseal_cluster::{
-    State, date_time,
+    State, date_time, is_final,
+    objects::Availability,
     plan::is_engine_joining,
     trust::{
         change_policy,
@@ -71,6 +72,13 @@ pub(super) fn in_context(inputs: &Inputs, state: &State, finding: Finding) -> Fi
     match finding.code {
         Code::PromotionWaiting | Code::DemotionWaiting => step(node.meta().updated_at, finding),
         Code::EngineUnavailable if is_engine_joining(node, inputs.now) => finding.in_progress(),
+        // The operator has drained the node, such as to upgrade its engine.
+        Code::EngineUnavailable
+            if node.spec().availability() == Availability::Drain
+                && state.tasks_of_node(&node.id).all(|task| is_final(task)) =>
+        {
+            finding.severity(Severity::Notice)
+        }
         // A running manager picks up a new key, and enrolls, on its own.
         Code::UnlockKeyOutdated | Code::PeerUnlockUnavailable | Code::ManagerWouldStayLocked
             if is_reachable(node) && pending(state, node).is_some() =>

@@ -75,8 +75,9 @@ pub use shortfall::{
 pub use task::{Place, attachments, build_task, is_current};
 pub use versions::{
     Contact, Contacts, DeliveryState, Exclusion, RolloutStatus, VersionPlan, check_version_labels,
-    delivery_state, exclusion, has_health_check, image_check_problem, is_replaced, monitoring_left,
-    pending_rejection, plan_versions, reported_update_status, rollout_status, unverified_tasks,
+    delivery_state, exclusion, has_health_check, held_withdrawn_version, image_check_problem,
+    is_replaced, monitoring_left, pending_rejection, plan_versions, reported_update_status,
+    rollout_status, unverified_tasks,
 };
 
 pub use crate::{

@@ -16,9 +16,9 @@ use waxseal_cluster::{
         update_status,
     },
     plan::{
-        Shortfall, ShortfallCause, has_only_finished, has_working_previous_spec, is_current,
-        is_fully_updated, is_job, is_wanted, rollback_blocker, service_obstacle, shortfall,
-        stalled_update, task_error, unplaceable, update_failure,
+        Shortfall, ShortfallCause, has_only_finished, has_working_previous_spec,
+        held_withdrawn_version, is_current, is_fully_updated, is_job, is_wanted, rollback_blocker,
+        service_obstacle, shortfall, stalled_update, task_error, unplaceable, update_failure,
     },
     service_name, shell_word, variables,
 };
@@ -107,7 +107,11 @@ fn missing_tasks(
         &explanation.reason,
     );
     let desired = counted(shortfall.desired, "task");
-    let text = format!("{noun} {name} has {available} of {desired}, and {reason}");
+    let steadily = match shortfall.cause {
+        ShortfallCause::Restarting(_) => " running steadily",
+        _ => "",
+    };
+    let text = format!("{noun} {name} has {available} of {desired}{steadily}, and {reason}");
     let found = match shortfall.cause {
         ShortfallCause::Starting => finding(Code::ServiceStarting, text).in_progress(),
         ShortfallCause::Finished => finding(code, text).severity(Severity::Notice),
@@ -145,7 +149,8 @@ fn paused_update(state: &State, service: &Service, has_all_tasks: bool) -> Optio
     let name = service_name(service);
     let is_paused = matches!(status.state(), Paused | RollbackPaused);
     (is_paused && !has_only_finished(state, service)).then(|| {
-        let reason = update_failure(state, service).map_or_else(
+        let failure = update_failure(state, service);
+        let reason = failure.map_or_else(
             || status.message.clone(),
             |task| format!("a new task failed: {}", task_error(task)),
         );
@@ -153,7 +158,7 @@ fn paused_update(state: &State, service: &Service, has_all_tasks: bool) -> Optio
         let word = shell_word(name);
         let found = finding(Code::ServiceUpdatePaused, text);
         let resume = format!("docker service update {word}");
-        if has_all_tasks && !status.versions_only && is_fully_updated(state, service) {
+        if has_all_tasks && is_fully_updated(state, service) {
             return found.severity(Severity::Notice).fix(format!(
                 "all of its tasks are updated and running; to end the update, run {resume}"
             ));
@@ -162,19 +167,20 @@ fn paused_update(state: &State, service: &Service, has_all_tasks: bool) -> Optio
             "correct the service and update it again (if the cause was temporary, run {resume})"
         );
         // Undoing a rollback would restore the settings that failed in the first place.
-        let can_roll_back = status.state() == Paused && has_working_previous_spec(state, service);
+        // If a secret or config was the cause, a rollback would undo an unrelated update.
+        let is_spec_suspect =
+            !status.versions_only && !failure.is_some_and(|it| held_withdrawn_version(state, it));
+        let can_roll_back = status.state() == Paused
+            && is_spec_suspect
+            && has_working_previous_spec(state, service);
         let next = match rollback_blocker(state, service) {
-            _ if status.versions_only => {
-                format!("correct or roll back the secret or config that changed, and run {resume}")
-            }
             _ if !can_roll_back => correct,
             Some(refusal) => format!("{correct}, because it can't be rolled back: {refusal}"),
             None => format!("{correct}, or roll it back with docker service rollback {word}"),
         };
-        let mut tasks = state.tasks_of_service(&service.id);
-        match tasks.find_map(|task| causes::rejected_value(state, task)) {
-            Some((kind, name)) if status.versions_only => roll_back(found, kind, name),
-            _ => found.fix(next).inspect(&["service", "ps", name]),
+        match failure.and_then(|task| causes::rejected_value(state, task)) {
+            Some((kind, name)) => roll_back(found, kind, name),
+            None => found.fix(next).inspect(&["service", "ps", name]),
         }
     })
 }

@@ -33,15 +33,14 @@ pub use self::{
     image_check::image_check_problem,
     monitor::{has_health_check, monitoring_left},
     status::{Exclusion, RolloutStatus, exclusion, rollout_status},
+    succession::held_withdrawn_version,
     trial::{Contact, Contacts},
 };
 pub(super) use self::{
     deploy::deploy_settles_at,
     failure::awaits_verdict,
     retry::awaits_retry,
-    succession::{
-        caused_update, held_withdrawn_version, inherited_versions, is_excused, is_retried,
-    },
+    succession::{caused_update, inherited_versions, is_excused, is_retried},
     trial::{MAX_RESTART_WAIT, tasks_awaiting_trial},
 };
 use super::{

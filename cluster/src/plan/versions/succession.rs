@@ -127,7 +127,7 @@ pub(crate) fn is_retried(state: &State, service: &Service, last: &Task) -> bool 
 }
 
 /// Returns true if a task has a version that was rejected and is no longer current.
-pub(crate) fn held_withdrawn_version(state: &State, task: &Task) -> bool {
+pub fn held_withdrawn_version(state: &State, task: &Task) -> bool {
     held_versions(state, task).any(|(history, it)| it.number != history.current && it.is_rejected())
 }
 
