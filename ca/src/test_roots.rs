@@ -67,7 +67,7 @@ pub(crate) fn foreign_params(life: Duration) -> CertificateParams {
 
 /// Returns a signing root that looks as if another program created it.
 pub(crate) fn foreign_root(life: Duration) -> RootAuthority {
-    let key = KeyPair::generate().unwrap();
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let cert = foreign_params(life).self_signed(&key).unwrap();
     RootAuthority::from_pem(cert.pem().as_bytes(), key.serialize_pem().as_bytes(), NOW).unwrap()
 }

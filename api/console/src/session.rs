@@ -121,7 +121,10 @@ mod tests {
 
     fn request(host: &str, target: &str, cookie: &str) -> Request<()> {
         let request = Request::get(target).header(header::HOST, host);
-        request.header(header::COOKIE, cookie).body(()).unwrap()
+        request
+            .header(header::COOKIE, cookie.as_bytes())
+            .body(())
+            .unwrap()
     }
 
     fn new_target(session: &Session) -> String {

@@ -23,7 +23,7 @@ use rustls::{
     Error, NamedGroup, PeerMisbehaved, ProtocolVersion,
     crypto::{
         ActiveKeyExchange, CompletedKeyExchange, CryptoProvider, SharedSecret, SupportedKxGroup,
-        ring::kx_group::X25519,
+        ring::kx_group::{SECP256R1, SECP384R1, X25519},
     },
     ffdhe_groups::FfdheGroup,
 };
@@ -45,11 +45,16 @@ pub fn provider() -> CryptoProvider {
     provider
 }
 
-/// Returns ring's unmodified provider, which has no post-quantum key exchange. Connections use
-/// [`provider`] instead, except in tests that need an older peer.
+/// Returns ring's provider, which has no post-quantum key exchange. Connections use [`provider`]
+/// instead, except in tests that need an older peer.
 #[expect(deprecated, reason = "`provider` adds the post-quantum group")]
 pub fn classical_provider() -> CryptoProvider {
-    rustls::crypto::ring::default_provider()
+    CryptoProvider {
+        // X25519 must come first, so that a client sends it along with the hybrid group. Otherwise,
+        // a handshake with an older server needs another round trip.
+        kx_groups: vec![X25519, SECP256R1, SECP384R1],
+        ..rustls::crypto::ring::default_provider()
+    }
 }
 
 /// The hybrid group, which stays secure as long as either of its parts does.

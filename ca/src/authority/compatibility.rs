@@ -75,7 +75,9 @@ mod tests {
         params
             .distinguished_name
             .push(DnType::OrganizationName, odd);
-        let odd = params.self_signed(&KeyPair::generate().unwrap()).unwrap();
+        let odd = params
+            .self_signed(&KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap())
+            .unwrap();
         assert!(!old_managers_support(odd.pem().as_bytes(), true));
         assert!(old_managers_support(odd.pem().as_bytes(), false));
     }

@@ -340,7 +340,7 @@ fn offline() -> (RootAuthority, [(String, String); 2]) {
     let der = CertificateDer::from(root.trust().only_root().unwrap().to_vec());
     let issuer = Issuer::from_ca_cert_der(&der, issuer_key).unwrap();
     let below = ["ours", "theirs"].map(|name| {
-        let key = KeyPair::generate().unwrap();
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let mut params = foreign_params(DAY);
         params.distinguished_name = DistinguishedName::new();
         params.distinguished_name.push(DnType::CommonName, name);

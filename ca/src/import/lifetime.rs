@@ -63,7 +63,10 @@ mod tests {
             }
             params
         };
-        let issuer = Issuer::new(params("root"), KeyPair::generate().unwrap());
+        let issuer = Issuer::new(
+            params("root"),
+            KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap(),
+        );
         let signed = params(name).signed_by(issuer.key(), &issuer);
         signed.unwrap().pem()
     }
@@ -75,7 +78,9 @@ mod tests {
     #[test]
     fn anything_but_intact_pem_certificates_is_ignored() {
         let leaf = certificate("web", false, 2030);
-        let key = KeyPair::generate().unwrap().serialize_pem();
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
+            .unwrap()
+            .serialize_pem();
         let empty = "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n";
         for file in [
             &["password"][..],
@@ -92,7 +97,9 @@ mod tests {
 
     #[test]
     fn a_leaf_decides_and_otherwise_the_last_ca() {
-        let key = KeyPair::generate().unwrap().serialize_pem();
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
+            .unwrap()
+            .serialize_pem();
         let [leaf, later] = [2030, 2031].map(|year| certificate("web", false, year));
         let intermediate = certificate("issuing", true, 2029);
         let root = certificate("root", true, 2040);

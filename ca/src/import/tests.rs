@@ -215,7 +215,7 @@ fn certificates_are_sorted_into_a_chain() {
     let mut params = CertificateParams::default();
     params.distinguished_name.push(DnType::CommonName, "below");
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-    let key = KeyPair::generate().unwrap();
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let below = params.signed_by(&key, &issuer).unwrap().pem();
     let clean = chain_to_pem(&certificates((below.clone() + root.cert_pem()).as_bytes()).unwrap());
     for file in [
@@ -317,7 +317,8 @@ fn pkcs7_is_read_under_any_label_and_pkcs12_is_recognized() {
 fn a_chain_is_picked_from_a_file_that_also_has_a_cross_signed_root() {
     use crate::test_roots::{NOW, cross_sign, foreign_params};
     let params = foreign_params(std::time::Duration::from_secs(60));
-    let [root_key, key] = [(); 2].map(|()| rcgen::KeyPair::generate().unwrap());
+    let [root_key, key] =
+        [(); 2].map(|()| rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap());
     let root = params.self_signed(&root_key).unwrap().pem();
     let mut below = params.clone();
     below

@@ -143,7 +143,7 @@ fn refuses_certificates_for_other_purposes_or_without_identity() {
     params.not_after = NOW + time::Duration::HOUR;
     params.is_ca = IsCa::ExplicitNoCa;
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
-    let key = KeyPair::generate().unwrap();
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let server_only = params.signed_by(&key, &issuer).unwrap().der().clone();
     assert_eq!(
         client(&[server_only], &authority),

@@ -196,7 +196,7 @@ mod tests {
             params.distinguished_name.push(kind.clone(), value.clone());
         }
         params
-            .self_signed(&KeyPair::generate().unwrap())
+            .self_signed(&KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap())
             .unwrap()
             .der()
             .clone()

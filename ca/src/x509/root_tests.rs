@@ -20,7 +20,7 @@ fn refused(pem: &str) -> TrustError {
 
 fn self_signed(params: &rcgen::CertificateParams) -> String {
     params
-        .self_signed(&KeyPair::generate().unwrap())
+        .self_signed(&KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap())
         .unwrap()
         .pem()
 }

@@ -189,7 +189,10 @@ mod tests {
         params.use_authority_key_identifier_extension = true;
         params.not_before = NOW + Duration::minutes(start);
         params.not_after = NOW + Duration::minutes(end);
-        let issuer = Issuer::new(ca, KeyPair::generate().unwrap());
+        let issuer = Issuer::new(
+            ca,
+            KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap(),
+        );
         params.signed_by(key.key.signer(), &issuer).unwrap().pem()
     }
 
@@ -221,7 +224,9 @@ mod tests {
         let leaf = issue(&key, "A.test,*.a.test", [1, 60]);
         let chain = format!(
             "text\n{}{leaf}",
-            KeyPair::generate().unwrap().serialize_pem()
+            KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
+                .unwrap()
+                .serialize_pem()
         );
         let accepted = key.accept(chain.as_bytes(), NOW).unwrap();
         assert_eq!(

@@ -130,7 +130,9 @@ mod tests {
     fn root(name: &str, days: i64) -> CaValidity {
         let mut params = foreign_params((Duration::days(days) - Duration::HOUR).unsigned_abs());
         params.distinguished_name.push(DnType::CommonName, name);
-        let root = params.self_signed(&KeyPair::generate().unwrap()).unwrap();
+        let root = params
+            .self_signed(&KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap())
+            .unwrap();
         CaValidity::all_from_pem(CaKind::Root, root.pem().as_bytes()).remove(0)
     }
 

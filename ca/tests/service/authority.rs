@@ -25,7 +25,10 @@ use super::{
 };
 
 fn import_with(change: impl FnOnce(&mut CertificateParams)) -> Result<ServiceCa, ServiceCaError> {
-    let (mut params, key) = (root_params(), KeyPair::generate().unwrap());
+    let (mut params, key) = (
+        root_params(),
+        KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap(),
+    );
     change(&mut params);
     let cert = params.self_signed(&key).unwrap().pem();
     ServiceCa::import(cert.as_bytes(), key.serialize_pem().as_bytes(), NOW)
@@ -130,7 +133,10 @@ fn the_error_for_a_missing_extension_names_the_option_that_adds_it() {
 
 #[test]
 fn an_intermediate_is_not_imported_with_or_without_its_root() {
-    let (root_key, key) = (KeyPair::generate().unwrap(), KeyPair::generate().unwrap());
+    let (root_key, key) = (
+        KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap(),
+        KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap(),
+    );
     let root = root_params().self_signed(&root_key).unwrap().pem();
     let mut params = root_params();
     params.distinguished_name.push(DnType::CommonName, "Below");

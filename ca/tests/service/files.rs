@@ -39,7 +39,10 @@ fn a_chain_that_does_not_belong_to_the_key_is_rejected() {
 #[test]
 fn a_leaf_needs_exactly_one_id_with_a_path() {
     let read = |uris: &[&str], is_ca: bool| {
-        let (mut params, key) = (root_params(), KeyPair::generate().unwrap());
+        let (mut params, key) = (
+            root_params(),
+            KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap(),
+        );
         let uris = uris
             .iter()
             .map(|uri| SanType::URI((*uri).try_into().unwrap()));

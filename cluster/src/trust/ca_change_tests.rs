@@ -61,7 +61,12 @@ struct Ca {
 
 impl Ca {
     fn new(name: &str, parent: Option<&Ca>) -> Ca {
-        Ca::with(name, parent, KeyPair::generate().unwrap(), |_| {})
+        Ca::with(
+            name,
+            parent,
+            KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap(),
+            |_| {},
+        )
     }
 
     fn with(name: &str, parent: Option<&Ca>, key: KeyPair, edit: fn(&mut CertificateParams)) -> Ca {
@@ -88,7 +93,7 @@ impl Ca {
 }
 
 fn create(kind: Kind, name: &str, company: &Ca) -> RootAuthority {
-    let key = KeyPair::generate().unwrap();
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let ca = match kind {
         Kind::Generated => return RootAuthority::generate(NOW).unwrap(),
         Kind::OwnRoot | Kind::External | Kind::UnwillingExternal => Ca::new(name, None),
@@ -598,9 +603,14 @@ fn a_leaked_key_is_never_installed() {
 #[test]
 fn a_ca_that_only_engines_reject_is_rejected_while_the_cluster_has_one() {
     let mut world = World::new(Kind::Generated, RootAuthority::generate(NOW).unwrap(), 1);
-    let ca = Ca::with("clients", None, KeyPair::generate().unwrap(), |params| {
-        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
-    });
+    let ca = Ca::with(
+        "clients",
+        None,
+        KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap(),
+        |params| {
+            params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
+        },
+    );
     let outcome = |world: &World| {
         world
             .plan(Kind::OwnRoot, &ca.authority(), request(false))

@@ -180,7 +180,7 @@ impl Server {
             process,
             address: format!("http://{listen}"),
             http: http.build().unwrap(),
-            login_key: rcgen::KeyPair::generate().unwrap(),
+            login_key: rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap(),
             logins: AtomicUsize::new(0),
             _home: home,
         };

@@ -98,7 +98,7 @@ fn redirect(path: &str, query: Option<&str>) -> Response {
     let text = "the request path has an empty or dot segment; check the names in the path";
     let mut response = ApiError::new(StatusCode::MOVED_PERMANENTLY, text).into_response();
     let target = query.map_or_else(|| path.to_owned(), |query| format!("{path}?{query}"));
-    if let Ok(target) = HeaderValue::try_from(target) {
+    if let Ok(target) = HeaderValue::try_from(target.into_bytes()) {
         response.headers_mut().insert(header::LOCATION, target);
     }
     response

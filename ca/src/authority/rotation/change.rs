@@ -451,7 +451,7 @@ mod tests {
     fn a_root_with_constraints_is_refused_if_the_rotation_could_not_end() {
         let current = CurrentRoot::new();
         let made = |change: fn(&mut rcgen::CertificateParams)| {
-            let key = rcgen::KeyPair::generate().unwrap();
+            let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
             let mut params = foreign_params(Duration::from_secs(3_000 * 86_400));
             change(&mut params);
             let root = params.self_signed(&key).unwrap();
@@ -646,7 +646,7 @@ mod tests {
 
     #[test]
     fn a_root_with_path_length_0_is_replaced_without_a_cross_signature() {
-        let key = rcgen::KeyPair::generate().unwrap();
+        let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let mut params = crate::test_roots::foreign_params(Duration::from_secs(2 * 365 * 86_400));
         params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Constrained(0));
         let cert = params.self_signed(&key).unwrap().pem();

@@ -111,7 +111,7 @@ async fn each_request_is_signed_once() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_request_with_more_than_a_key_does_not_reach_the_ca() {
     let (world, ca, manager) = world().await;
-    let key = rcgen::KeyPair::generate().unwrap();
+    let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let names = vec!["node.example".to_owned()];
     let params = rcgen::CertificateParams::new(names).unwrap();
     let csr = params.serialize_request(&key).unwrap().pem().unwrap();

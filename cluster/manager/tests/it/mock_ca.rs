@@ -139,7 +139,7 @@ impl Drop for MockCa {
 fn server(root: &RootAuthority, now: time::OffsetDateTime) -> ServerConfig {
     let der = CertificateDer::from_pem_slice(root.cert_pem().as_bytes()).unwrap();
     let issuer = Issuer::from_ca_cert_der(&der, KeyPair::from_pem(&root.key_pem()).unwrap());
-    let key = KeyPair::generate().unwrap();
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let mut params = CertificateParams::default();
     params.not_before = now - time::Duration::HOUR;
     params.not_after = now + time::Duration::DAY;

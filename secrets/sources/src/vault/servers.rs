@@ -289,6 +289,6 @@ fn build(client: &Client, address: &Url, request: &Request<'_>) -> RequestBuilde
     let builder = builder.header("X-Vault-Request", "true");
     match request.namespace {
         "" => builder,
-        namespace => builder.header("X-Vault-Namespace", namespace),
+        namespace => builder.header("X-Vault-Namespace", namespace.as_bytes()),
     }
 }

@@ -363,7 +363,7 @@ async fn the_certificate_must_match_the_ca_and_the_address() {
 
 async fn check_certificate(is_ca: rcgen::IsCa, problem: &str) {
     let generate = |name: &str| {
-        let key = rcgen::KeyPair::generate().unwrap();
+        let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let mut params = rcgen::CertificateParams::new([name.to_owned()]).unwrap();
         params.is_ca = is_ca;
         let subject = &mut params.distinguished_name;

@@ -24,8 +24,10 @@ pub(super) struct Issuer {
 
 impl Issuer {
     pub(super) fn new(authority: Authority) -> Result<Issuer> {
-        let offline_root =
-            CertifiedIssuer::self_signed(parameters("offline"), KeyPair::generate()?)?;
+        let offline_root = CertifiedIssuer::self_signed(
+            parameters("offline"),
+            KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?,
+        )?;
         Ok(Issuer {
             authority,
             offline_root,
@@ -40,9 +42,15 @@ impl Issuer {
         // Replacing an offline root is a rotation without a cross-signature.
         if self.issued.is_multiple_of(2) {
             let parameters = parameters(&format!("offline-{name}"));
-            self.offline_root = CertifiedIssuer::self_signed(parameters, KeyPair::generate()?)?;
+            self.offline_root = CertifiedIssuer::self_signed(
+                parameters,
+                KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?,
+            )?;
         }
-        let (key, root) = (KeyPair::generate()?, &self.offline_root);
+        let (key, root) = (
+            KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?,
+            &self.offline_root,
+        );
         let chain = match self.authority {
             Authority::Generated => return Ok(String::new()),
             Authority::ImportedRoot => parameters(&name).self_signed(&key)?.pem(),

@@ -18,7 +18,12 @@ pub(super) struct Ca {
 
 impl Ca {
     pub(super) fn new(name: &str, days: i64, parent: Option<&Ca>) -> Result<Ca> {
-        Ca::with_key(name, days, parent, KeyPair::generate()?)
+        Ca::with_key(
+            name,
+            days,
+            parent,
+            KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?,
+        )
     }
 
     pub(super) fn with_key(name: &str, days: i64, parent: Option<&Ca>, key: KeyPair) -> Result<Ca> {

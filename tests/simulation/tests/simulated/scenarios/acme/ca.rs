@@ -299,7 +299,7 @@ impl Records {
         }
         let mut ca = CertificateParams::default();
         ca.distinguished_name.push(DnType::CommonName, "ca");
-        let issuer = Issuer::new(ca, KeyPair::generate()?);
+        let issuer = Issuer::new(ca, KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?);
         self.issued.push(request.signed_by(&issuer)?.pem());
         Ok(())
     }

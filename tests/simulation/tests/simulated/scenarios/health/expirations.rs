@@ -107,7 +107,10 @@ fn backups_and_user_certificates_become_due() -> Result<()> {
 
 /// Writes a certificate and a key for a node's TLS port, and configures the node to use them.
 fn install_api_certificate(node: &mut Node, ca: &Ca, days: i64) -> Result<()> {
-    let (key, now) = (KeyPair::generate()?, SystemClock.now());
+    let (key, now) = (
+        KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?,
+        SystemClock.now(),
+    );
     let mut params = CertificateParams::new([node.name.clone()])?;
     params.not_before = now - time::Duration::HOUR;
     params.not_after = now + time::Duration::days(days);

@@ -232,7 +232,11 @@ fn certificate() -> Result<String> {
     let mut params = rcgen::CertificateParams::new(["shop.test".to_owned()])?;
     params.not_before = waxseal_ca::Clock::now(&waxseal_ca::SystemClock);
     params.not_after = params.not_before + time::Duration::days(90);
-    Ok(params.self_signed(&rcgen::KeyPair::generate()?)?.pem())
+    Ok(params
+        .self_signed(&rcgen::KeyPair::generate_for(
+            &rcgen::PKCS_ECDSA_P256_SHA256,
+        )?)?
+        .pem())
 }
 
 #[test]
