@@ -58,8 +58,9 @@ fn modules(source: &str) -> impl Iterator<Item = &str> {
     let lines = source.lines().zip(previous);
     lines.filter_map(|(line, previous)| {
         let (visibility, name) = line.strip_suffix(';')?.split_once("mod ")?;
+        let is_test = previous == "#[cfg(test)]" || name.ends_with("tests");
         let is_declaration = visibility.is_empty() || visibility.starts_with("pub");
-        (is_declaration && previous != "#[cfg(test)]").then_some(name)
+        (is_declaration && !is_test).then_some(name)
     })
 }
 
