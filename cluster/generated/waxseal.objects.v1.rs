@@ -977,7 +977,7 @@ pub struct TaskVersions {
     /// Absent if the replica was working, and below feature level 17. Omitted in messages to nodes.
     #[prost(message, optional, tag = "360")]
     pub failures: ::core::option::Option<FailureStreak>,
-    /// Set only in messages to nodes. A nonzero value asks for `VersionReport.has_passed_checks`, and
+    /// Set only in messages to nodes. A nonzero value asks for `VersionReport.passed`, and
     /// is the time that the program gets to react to a change before its health checks count.
     #[prost(uint64, tag = "400")]
     pub reaction_millis: u64,
@@ -1071,10 +1071,10 @@ pub struct VersionReport {
     /// Sorted by object ID. An object is omitted if the node can't tell. Requires feature level 17.
     #[prost(message, repeated, tag = "340")]
     pub reads: ::prost::alloc::vec::Vec<ValueRead>,
-    /// True if, since the files last changed, the container has passed as many health checks in a row
-    /// as would have to fail to make it unhealthy. Requires feature level 18.
-    #[prost(bool, tag = "400")]
-    pub has_passed_checks: bool,
+    /// The versions with which the container has passed as many health checks in a row as would have
+    /// to fail to make it unhealthy. Includes version 1. Requires feature level 18.
+    #[prost(message, repeated, tag = "400")]
+    pub passed: ::prost::alloc::vec::Vec<ObjectVersion>,
 }
 /// Whether a task has read one version of a secret or config.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

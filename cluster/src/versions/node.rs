@@ -2,8 +2,8 @@
 
 use prost_types::Timestamp;
 
-use super::{order_number, orders::list_versions, version_in, wanted_version};
-use crate::objects::{HeldVersions, Task, VersionReport, tasks::is_wanted};
+use super::{objects_of, order_number, orders::list_versions, version_in, wanted_version};
+use crate::objects::{HeldVersions, ObjectVersion, Task, VersionReport, tasks::is_wanted};
 
 /// The work that a node must do on a task's files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -59,10 +59,25 @@ impl VersionReport {
         (self.problem, self.impossible) = (problem, impossible);
     }
 
+    /// Returns true if the container has passed enough health checks with this version of an object.
+    pub fn has_passed_checks(&self, object_id: &str, version: u64) -> bool {
+        (self.passed.iter()).any(|it| it.object_id == object_id && it.version == version)
+    }
+
+    /// Returns the versions in a task's settled files, in the form of [`VersionReport::passed`].
+    pub fn versions_to_check(&self, task: &Task) -> Vec<ObjectVersion> {
+        let versions = objects_of(task).map(|object| ObjectVersion {
+            object_id: object.id.to_owned(),
+            version: self.version_in_files(task, object.id),
+        });
+        versions.collect()
+    }
+
     fn end_attempt(&mut self, task: &Task) {
         (self.attempt, self.arriving) = (order_number(task), None);
         (self.problem, self.impossible) = (String::new(), false);
-        self.has_passed_checks = false;
+        // An update of one file doesn't undo what the checks have shown about the others.
+        (self.passed).retain(|it| it.version == wanted_version(task, &it.object_id));
         self.is_unverified |= task.contents().precedes_start;
     }
 

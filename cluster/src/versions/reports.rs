@@ -97,7 +97,11 @@ impl Versions<'_> {
         if !self.state.supports_safe_rollouts() {
             (report.health_check_millis, report.is_unverified) = (0, false);
         }
-        report.has_passed_checks &= self.records_passed_checks();
+        let mut passed = report.versions_to_check(task);
+        passed.retain(|it| {
+            self.records_passed_checks() && report.has_passed_checks(&it.object_id, it.version)
+        });
+        report.passed = passed;
         self.sanitize_reads(task, report);
         for listed in [&mut report.held, &mut report.arriving]
             .into_iter()

@@ -357,14 +357,17 @@ fn passed_checks_need_level_18_and_dont_carry_over_to_the_next_version() {
         set_level(&mut state, level);
         update(&mut state, "new");
         let mut report = deliver(&mut state);
-        report.has_passed_checks = true;
+        report.passed = report.versions_to_check(state.task("t1").unwrap());
         send(&mut state, &report);
         let stored = report_of(state.task("t1").unwrap()).unwrap();
-        assert_eq!(stored.has_passed_checks, is_stored);
+        assert_eq!(stored.has_passed_checks("s1", 2), is_stored);
+        // An order that doesn't change this secret leaves its result alone.
+        report.begin(state.task("t1").unwrap());
+        assert!(report.has_passed_checks("s1", 2));
         update(&mut state, "newer");
         order(&mut state);
         report.begin(state.task("t1").unwrap());
-        assert!(!report.has_passed_checks);
+        assert!(!report.has_passed_checks("s1", 2));
     }
 }
 

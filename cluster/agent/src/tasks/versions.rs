@@ -254,7 +254,7 @@ impl TaskUpdater {
         let to_fail = Duration::from_millis(report.health_check_millis);
         if reaction.is_zero()
             || to_fail.is_zero()
-            || report.has_passed_checks
+            || report.passed == report.versions_to_check(task)
             || !report.is_settled(task)
         {
             return None;
@@ -277,7 +277,7 @@ impl TaskUpdater {
             watch.next_inspection = now + INSPECT_INTERVAL;
             let log = context.containers.health_log(&task_name(task)).await;
             if log.is_some_and(|log| watch.passed.update(&log)) {
-                report.has_passed_checks = true;
+                report.passed = report.versions_to_check(task);
                 self.sent.clone_from(report);
                 context.reports.report_versions(&task.id, report.clone());
                 return None;

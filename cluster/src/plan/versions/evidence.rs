@@ -71,7 +71,8 @@ impl Attempt<'_> {
     /// Returns true if the task's health checks have shown that the version works, so that the
     /// monitoring period no longer has to allow for them to fail. Only a Waxseal node can see that.
     pub(super) fn has_passed_checks(&self) -> bool {
-        report_of(self.task).is_some_and(|report| report.has_passed_checks)
+        report_of(self.task)
+            .is_some_and(|it| it.has_passed_checks(self.object.id, self.version.number))
     }
 
     /// Returns true if the task ended while it was being watched, and that end is still relevant.
