@@ -451,11 +451,20 @@ fn a_retry_gets_more_serious_as_its_time_runs_out() {
 #[tokio::test]
 async fn a_failed_refresh_is_rated_by_what_the_tasks_stand_to_lose() {
     let mut world = World::new().await;
-    let secret = json!({"Name": "key", "Driver": {"Name": "generate"}});
-    let response = Client::of(&world.cluster)
-        .post("/secrets/create", &secret)
+    let client = Client::of(&world.cluster);
+    client
+        .post(
+            "/waxseal/v1/sources",
+            &json!({"name": "store", "exec": true}),
+        )
         .await;
-    let created: serde_json::Value = serde_json::from_str(&response.text).unwrap();
+    let mut ids = Vec::new();
+    for driver in ["store", "generate"] {
+        let secret = json!({"Name": driver, "Driver": {"Name": driver}});
+        let response = client.post("/secrets/create", &secret).await;
+        let created: serde_json::Value = serde_json::from_str(&response.text).unwrap();
+        ids.push(created["ID"].as_str().expect(&response.text).to_owned());
+    }
     let now = world.cluster.now();
     let at = |minutes: Option<i64>| minutes.map(|it| timestamp(now + Duration::minutes(it)));
     for (unavailable_since, changes_at, expected) in [
@@ -468,11 +477,14 @@ async fn a_failed_refresh_is_rated_by_what_the_tasks_stand_to_lose() {
         let mut report = RefreshReport::default();
         report.set_outcome(Outcome::Failed);
         (report.unavailable_since, report.changes_at) = (at(unavailable_since), at(changes_at));
-        world.refreshes = [(created["ID"].as_str().unwrap().to_owned(), report)].into();
-        let found = world.find(Code::SecretRefreshFailing).unwrap();
-        assert_eq!(
-            found.severity, expected,
-            "{unavailable_since:?} {changes_at:?}"
-        );
+        // A generated value stays valid, and has no store to wait for.
+        for (id, expected) in ids.iter().zip([expected, Severity::Warning]) {
+            world.refreshes = [(id.clone(), report.clone())].into();
+            let found = world.find(Code::SecretRefreshFailing).unwrap();
+            assert_eq!(
+                found.severity, expected,
+                "{unavailable_since:?} {changes_at:?}"
+            );
+        }
     }
 }

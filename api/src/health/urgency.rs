@@ -77,7 +77,8 @@ pub(super) fn in_context(inputs: &Inputs, state: &State, finding: Finding) -> Fi
             if node.spec().availability() == Availability::Drain
                 && state.tasks_of_node(&node.id).all(|task| is_final(task)) =>
         {
-            finding.severity(Severity::Notice)
+            let finding = finding.severity(Severity::Warning);
+            inputs.unless_overdue(node.meta().updated_at, WORK_TIME, finding)
         }
         // A running manager picks up a new key, and enrolls, on its own.
         Code::UnlockKeyOutdated | Code::PeerUnlockUnavailable | Code::ManagerWouldStayLocked

@@ -56,7 +56,7 @@ pub use nodes::{
     is_rejected_join,
 };
 pub use orchestrator::{MAX_REPLICAS, Planned, orchestrate, rollback_blocker};
-pub use outcome::{Outcome, outcome, task_error, was_interrupted};
+pub use outcome::{Outcome, may_have_been_unhealthy, outcome, task_error, was_interrupted};
 pub use outgoing::{OutgoingFault, check_outgoing_networks, check_outgoing_task};
 pub use roles::{
     RoleStep, RolesPlan, is_being_demoted, joins, keeps_quorum, plan_roles, request_role,

@@ -110,14 +110,18 @@ pub(super) fn declared_check_time(task: &Task) -> Duration {
     declared.map_or(Duration::ZERO, HealthConfig::time_to_fail)
 }
 
+/// Returns true if a task has a health check, and its engine doesn't report whether that ended it.
+pub fn may_have_been_unhealthy(task: &Task) -> bool {
+    exit_health(task) == ExitHealth::Unknown && !declared_check_time(task).is_zero()
+}
+
 /// An exit with 0 is a failure too if the program was meant to keep running. Many servers exit with
-/// 0 when their engine stops them, and a stock engine doesn't report that they were unhealthy.
+/// 0 when their engine stops them.
 pub(super) fn has_failed(task: &Task) -> bool {
     let is_server = || {
         let is_long = run_time(task) >= SERVER_RUN_TIME;
         restart_delay(task).map_or(is_long, |delay| delay <= DEFAULT_DELAY)
             || !task.endpoint().ports.is_empty()
-            || exit_health(task) == ExitHealth::Unknown && !declared_check_time(task).is_zero()
     };
     exited_on_its_own(task) && (outcome(task) != Outcome::Completed || is_server())
 }

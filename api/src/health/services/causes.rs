@@ -5,8 +5,8 @@ use waxseal_cluster::{
     State,
     objects::{ExitHealth, Service, Task, TaskState, mount},
     plan::{
-        Outcome, ShortfallCause, has_health_check, is_host_image, obstacle_on_available_nodes,
-        outcome, task_error, was_interrupted,
+        Outcome, ShortfallCause, has_health_check, is_host_image, may_have_been_unhealthy,
+        obstacle_on_available_nodes, outcome, task_error, was_interrupted,
     },
     service_name, shell_word, task_name,
     versions::{held_version, objects_of},
@@ -60,7 +60,11 @@ pub(super) fn explain<'a>(
             "make sure that the task's node can pull the image, and that the health check can pass"
                 .into(),
         ),
-        Finished => ("a task has exited with 0".into(), restart),
+        Finished(task) if may_have_been_unhealthy(task) => (
+            format!("a task has exited with 0{}", place(state, task)),
+            repair(state, task, &name),
+        ),
+        Finished(_) => ("a task has exited with 0".into(), restart),
         Ended => (
             "its restart policy doesn't replace a task that has stopped".into(),
             restart,

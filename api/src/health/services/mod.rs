@@ -17,8 +17,9 @@ use waxseal_cluster::{
     },
     plan::{
         Shortfall, ShortfallCause, has_only_finished, has_working_previous_spec,
-        held_withdrawn_version, is_current, is_fully_updated, is_job, is_wanted, rollback_blocker,
-        service_obstacle, shortfall, stalled_update, task_error, unplaceable, update_failure,
+        held_withdrawn_version, is_current, is_fully_updated, is_job, is_wanted,
+        may_have_been_unhealthy, rollback_blocker, service_obstacle, shortfall, stalled_update,
+        task_error, unplaceable, update_failure,
     },
     service_name, shell_word, variables,
 };
@@ -114,7 +115,10 @@ fn missing_tasks(
     let text = format!("{noun} {name} has {available} of {desired}{steadily}, and {reason}");
     let found = match shortfall.cause {
         ShortfallCause::Starting => finding(Code::ServiceStarting, text).in_progress(),
-        ShortfallCause::Finished => finding(code, text).severity(Severity::Notice),
+        ShortfallCause::Finished(task) if may_have_been_unhealthy(task) => {
+            finding(code, text).severity(Severity::Warning)
+        }
+        ShortfallCause::Finished(_) => finding(code, text).severity(Severity::Notice),
         // A service without any task has an outage, however soon that ends.
         ShortfallCause::Retrying(task) if available > 0 || is_job(service) => {
             inputs.unless_overdue(task.status().applied_at, STEP_TIME, finding(code, text))
@@ -163,18 +167,15 @@ fn paused_update(state: &State, service: &Service, has_all_tasks: bool) -> Optio
                 "all of its tasks are updated and running; to end the update, run {resume}"
             ));
         }
-        let correct = format!(
-            "correct the service and update it again (if the cause was temporary, run {resume})"
-        );
-        // Undoing a rollback would restore the settings that failed in the first place.
-        // If a secret or config was the cause, a rollback would undo an unrelated update.
-        let is_spec_suspect =
-            !status.versions_only && !failure.is_some_and(|it| held_withdrawn_version(state, it));
+        // Undoing a rollback would restore the settings that failed in the first place. If a secret
+        // or config was the cause, a rollback would undo an unrelated update.
         let can_roll_back = status.state() == Paused
-            && is_spec_suspect
+            && !failure.is_some_and(|it| held_withdrawn_version(state, it))
             && has_working_previous_spec(state, service);
+        let correct = "correct the service and update it again";
+        // Resuming an update discards the previous spec, so it isn't offered along with a rollback.
         let next = match rollback_blocker(state, service) {
-            _ if !can_roll_back => correct,
+            _ if !can_roll_back => format!("{correct}; if the cause is already gone, run {resume}"),
             Some(refusal) => format!("{correct}, because it can't be rolled back: {refusal}"),
             None => format!("{correct}, or roll it back with docker service rollback {word}"),
         };

@@ -90,7 +90,10 @@ pub(super) fn explain(
             quoted("reduce the number of replicas, or raise the service's --replicas-max-per-node")
         }
         Obstacle::Unsupported => quoted("correct the cause of that error"),
-        Obstacle::Queued | Obstacle::Transition => (
+        Obstacle::Queued => {
+            quoted("check whether another job's task is stuck, because this job needs its place")
+        }
+        Obstacle::Transition => (
             status.to_owned(),
             "check that the nodes are connected, and that their old tasks can stop".to_owned(),
         ),

@@ -1,6 +1,10 @@
 //! Compares the tasks that a service should be running with the tasks that it is running.
 
-use std::{cell::Cell, collections::BTreeMap};
+use std::{
+    cell::{Cell, OnceCell},
+    cmp::Reverse,
+    collections::BTreeMap,
+};
 
 use time::{Duration, OffsetDateTime};
 
@@ -49,8 +53,8 @@ pub struct Shortfall<'a> {
 /// The reason that a task is missing.
 #[derive(Clone, Copy, Debug)]
 pub enum ShortfallCause<'a> {
-    /// The task exited with 0, and was probably meant to run once or periodically.
-    Finished,
+    /// This task exited with 0, and was probably meant to run once or periodically.
+    Finished(&'a Task),
     /// The task is starting, and nothing has gone wrong so far.
     Starting,
     /// This task's replacement is running, but the previous tasks failed after several minutes.
@@ -73,18 +77,20 @@ pub enum ShortfallCause<'a> {
 }
 
 impl ShortfallCause<'_> {
-    fn rank(self) -> u8 {
-        match self {
-            ShortfallCause::Finished => 0,
+    /// Of two retries, the older one is more serious.
+    fn rank(self) -> (u8, Reverse<Option<OffsetDateTime>>) {
+        let rank = match self {
+            ShortfallCause::Finished(_) => 0,
             ShortfallCause::Starting => 1,
             ShortfallCause::Unstable(_) => 2,
-            ShortfallCause::Retrying(_) => 3,
+            ShortfallCause::Retrying(task) => return (3, Reverse(status_time(task))),
             ShortfallCause::Stalled => 4,
             ShortfallCause::Ended => 5,
             ShortfallCause::Unscheduled(..) => 6,
             ShortfallCause::Restarting(_) | ShortfallCause::Failing(_) => 7,
             ShortfallCause::GaveUp(_) => 8,
-        }
+        };
+        (rank, Reverse(None))
     }
 }
 
@@ -211,10 +217,16 @@ pub fn is_fully_updated(state: &State, service: &Service) -> bool {
     })
 }
 
-/// Returns true if a rollback would give a service different tasks, and those aren't known to fail.
+/// Returns true if a service's latest update changed its tasks' spec, and the previous spec isn't
+/// known to fail. An update can also be caused by a secret or config, which a rollback doesn't undo.
 pub fn has_working_previous_spec(state: &State, service: &Service) -> bool {
     let Some(previous) = service.previous_spec.as_ref().map(|spec| &spec.task) else {
         return false;
+    };
+    let status = service.update_status.as_ref();
+    let started_at = status.and_then(|status| opt_date_time(status.started_at.as_ref()));
+    let is_from_earlier_update = |task: &Task| {
+        task.spec_version == service.spec_version && Some(created_at(task)) < started_at
     };
     let tasks = || (state.tasks_of_service(&service.id)).filter(|task| task.spec == *previous);
     let has_worked = |task: &Task| {
@@ -223,22 +235,37 @@ pub fn has_working_previous_spec(state: &State, service: &Service) -> bool {
     };
     let is_broken = |task: &Task| has_failed(task) && !was_interrupted(task);
     *previous != service.spec().task
+        && !(state.tasks_of_service(&service.id)).any(|task| is_from_earlier_update(task))
         && (tasks().any(|task| has_worked(task)) || !tasks().any(|task| is_broken(task)))
 }
 
 /// Remembers the last obstacle. Finding one means looking at every task in the cluster, and a
 /// service can have thousands of tasks that wait for the same reason.
 #[derive(Default)]
-struct Obstacles<'a>(Cell<Option<(&'a Task, Obstacle<'a>)>>);
+struct Obstacles<'a> {
+    last: Cell<Option<(&'a Task, Obstacle<'a>)>>,
+    is_held_up: OnceCell<bool>,
+}
 
 impl<'a> Obstacles<'a> {
     fn find(&self, state: &'a State, task: &'a Task) -> Obstacle<'a> {
         let kind = |it: &'a Task| (&it.node_id, it.spec_version, it.origin());
-        let known = self.0.get().filter(|(other, _)| kind(other) == kind(task));
+        let known = self
+            .last
+            .get()
+            .filter(|(other, _)| kind(other) == kind(task));
         let found = known.unwrap_or_else(|| (task, obstacle(state, task)));
-        self.0.set(Some(found));
+        self.last.set(Some(found));
         found.1
     }
+}
+
+/// Returns true if a job has had no task on any node for a long time.
+fn is_held_up(state: &State, job: &Service, now: OffsetDateTime) -> bool {
+    state.tasks_of_service(&job.id).all(|task| {
+        (is_final(task) || observed_state(task) < TaskState::Assigned)
+            && status_time(task).is_none_or(|at| now - at >= START_TIMEOUT)
+    })
 }
 
 /// Returns why a slot has no task that is running steadily. `tasks` are ordered by age.
@@ -280,7 +307,13 @@ fn slot_cause<'a>(
     let waits = (start_period.saturating_add(declared_check_time(newest)))
         .saturating_add(stop_grace_period(newest));
     match lacks_node(newest).then(|| obstacles.find(state, newest)) {
-        Some(Obstacle::Queued) => return Some(ShortfallCause::Starting),
+        Some(Obstacle::Queued)
+            if !*obstacles
+                .is_held_up
+                .get_or_init(|| is_held_up(state, service, now)) =>
+        {
+            return Some(ShortfallCause::Starting);
+        }
         Some(Obstacle::Transition) | None => {}
         Some(Obstacle::EngineOffline(node)) if is_engine_joining(node, now) => {}
         Some(obstacle) => return Some(ShortfallCause::Unscheduled(newest, obstacle)),
@@ -299,9 +332,11 @@ fn slot_cause<'a>(
             ShortfallCause::Retrying(it)
         }
         (_, Some(failure)) => ShortfallCause::Failing(failure),
-        (TaskState::Complete, None) if restart_delay(newest).is_none() => ShortfallCause::Finished,
+        (TaskState::Complete, None) if restart_delay(newest).is_none() => {
+            ShortfallCause::Finished(newest)
+        }
         _ if has_ended(state, service, tasks, now) => ShortfallCause::Ended,
-        (TaskState::Complete, None) => ShortfallCause::Finished,
+        (TaskState::Complete, None) => ShortfallCause::Finished(newest),
         _ if is_wanted(newest) => {
             // A job's task may have been queued for a long time.
             let since = status_time(newest).filter(|_| is_job(service));

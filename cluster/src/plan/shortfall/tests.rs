@@ -7,7 +7,7 @@ use crate::{
         TaskReport, command::Op, port_config::PublishMode, restart_policy::Condition,
         update_config::Order,
     },
-    plan::outcome::SERVER_RUN_TIME,
+    plan::outcome::{SERVER_RUN_TIME, may_have_been_unhealthy},
     plan::testing::{World, global, replicated, replicated_job, task_spec},
 };
 
@@ -15,7 +15,7 @@ fn summary(world: &World, id: &str) -> String {
     let found = shortfall(&world.state, world.service(id), world.now);
     found.map_or_else(String::new, |shortfall| {
         let cause = match shortfall.cause {
-            ShortfallCause::Finished => "finished",
+            ShortfallCause::Finished(_) => "finished",
             ShortfallCause::Starting => "starting",
             ShortfallCause::Unstable(_) => "unstable",
             ShortfallCause::Retrying(_) => "retrying",
@@ -77,7 +77,10 @@ fn tasks_that_were_lost_in_outages_are_not_a_crash_loop() {
     let mut world = World::with_nodes(1);
     let id = world.add_service(replicated("web", 1));
     world.run();
-    for health in [ExitHealth::Stopped, ExitHealth::Unknown] {
+    for (health, missing) in [
+        (ExitHealth::Stopped, "0/1 retrying"),
+        (ExitHealth::Unknown, "0/1 failing"),
+    ] {
         let mut status = crate::testing::status(TaskState::Failed);
         status.set_exit_health(health);
         // A container that no longer exists has no exit code.
@@ -90,7 +93,7 @@ fn tasks_that_were_lost_in_outages_are_not_a_crash_loop() {
         let status = Some(status);
         let reports = vec![TaskReport { task_id, status }];
         world.apply(Op::ReportTasks(ReportTasks { node_id, reports }));
-        assert_eq!(summary(&world, &id), "0/1 failing");
+        assert_eq!(summary(&world, &id), missing);
         world.run_for(Duration::seconds(6));
         assert_eq!(summary(&world, &id), "");
     }
@@ -181,7 +184,7 @@ fn a_server_that_exits_with_0_and_is_not_restarted_has_failed() {
     world.pass(SERVER_RUN_TIME);
     end_one(&mut world, &id, TaskState::Complete);
     world.run();
-    assert_eq!(summary(&world, &id), "0/1 failing");
+    assert_eq!(summary(&world, &id), "0/1 gave up");
 }
 
 #[test]
@@ -225,7 +228,7 @@ fn a_job_is_missing_only_the_tasks_that_failed() {
         .collect();
     world.report(&tasks[0], TaskState::Complete);
     world.report(&tasks[1], TaskState::Failed);
-    assert_eq!(summary(&world, &id), "1/2 failing");
+    assert_eq!(summary(&world, &id), "1/2 retrying");
 }
 
 #[test]
@@ -304,13 +307,15 @@ fn a_job_that_waits_for_its_own_tasks_is_not_failing() {
 }
 
 #[test]
-fn a_job_that_waits_for_another_job_is_not_failing() {
+fn a_job_that_waits_for_another_job_is_reported_only_after_a_while() {
     let mut world = World::with_nodes(1);
     world.add_service(with_host_port(replicated_job("first", 1, 1)));
     world.run();
     let id = world.add_service(with_host_port(replicated_job("second", 1, 1)));
-    world.run_for(Duration::HOUR);
+    world.run_for(Duration::MINUTE);
     assert_eq!(summary(&world, &id), "0/1 starting");
+    world.run_for(START_TIMEOUT);
+    assert_eq!(summary(&world, &id), "0/1 unscheduled");
 }
 
 #[test]
@@ -326,7 +331,7 @@ fn only_the_first_failure_of_a_working_task_is_a_retry() {
 }
 
 #[test]
-fn an_exit_with_0_is_a_failure_if_an_unreported_health_check_may_explain_it() {
+fn an_exit_with_0_is_suspect_if_an_unreported_health_check_may_explain_it() {
     let mut task = Task::default();
     let spec = task.spec.get_or_insert_default();
     spec.restart = Some(periodic(0));
@@ -338,11 +343,11 @@ fn an_exit_with_0_is_a_failure_if_an_unreported_health_check_may_explain_it() {
     check.test = vec!["CMD".into()];
     let status = task.status.get_or_insert_default();
     status.set_state(TaskState::Complete);
-    assert!(has_failed(&task));
+    assert!(may_have_been_unhealthy(&task) && !has_failed(&task));
     task.status
         .get_or_insert_default()
         .set_exit_health(ExitHealth::Healthy);
-    assert!(!has_failed(&task));
+    assert!(!may_have_been_unhealthy(&task));
 }
 
 /// Starts an update that needs a spare node for each task that it replaces.

@@ -11,7 +11,10 @@ use super::{
 };
 use crate::{
     PayloadId, State, is_final,
-    objects::{Service, Task, TaskOrigin, tasks::is_wanted},
+    objects::{
+        Service, Task, TaskOrigin,
+        tasks::{is_job, is_wanted},
+    },
     plan::{
         outcome::task_error,
         task::{created_at, status_time},
@@ -150,7 +153,7 @@ impl<'a> ServiceView<'a> {
             let has_failed = self.is_failure(attempt.task)
                 && (attempt.was_watched() || self.keeps_failing(attempt.task, object, now));
             let is_new = Some(created_at(attempt.task)) >= attempt.version.began();
-            (has_failed || is_new && self.is_unplaceable(attempt.task))
+            (has_failed || is_new && !is_job(self.service) && self.is_unplaceable(attempt.task))
                 && attempt.is_monitored()
                 && self.has_current_spec(attempt.task)
         })?;

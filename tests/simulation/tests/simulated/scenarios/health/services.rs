@@ -277,7 +277,7 @@ fn a_pinned_service_is_told_to_get_its_node_back() -> Result<()> {
         let found = doctor.finds(Code::ServiceBelowReplicas, Critical, WEB, &activate)?;
         let global = doctor.finds(
             Code::ServiceWithoutNodes,
-            Notice,
+            Warning,
             "service agent",
             &activate,
         )?;
