@@ -38,6 +38,8 @@
 //!   `failover-networks` (Waxseal with and without networks), and `contents` (delivering new secret
 //!   data to running tasks, Waxseal only).
 //! - `one-socket` compares a Docker Engine behind the Waxseal daemon with the engine's own socket.
+//! - `exec-output` does the same for a gigabyte of output from `docker exec`.
+//! - `first-container` times `swarm init` and `swarm join` until a container runs.
 //! - `console` loads each page of the web console, and runs `waxseal doctor`, with 1,000 nodes and
 //!   10,000 secrets. Set `WAXSEAL_CONSOLE_NODES` for another size.
 //! - `logs` reads a million lines with `docker service logs`.
@@ -65,7 +67,7 @@ use anyhow::{Context, Result, bail, ensure};
 use waxseal_tests::{Scene, scenario};
 
 use crate::{
-    engine::{launcher, logs, one_socket, takeover},
+    engine::{first_container, launcher, logs, one_socket, takeover},
     one_manager::{audit, backup, joins, lists, releases, secrets, unlock, vault},
     three_managers::{catchup, failover, managers, standing},
 };
@@ -76,7 +78,7 @@ const ROUNDS: usize = 3;
 const MAX_ROUNDS: usize = 20;
 
 /// The parts that can be run individually.
-const PARTS: [&str; 37] = [
+const PARTS: [&str; 39] = [
     "floor",
     "secrets",
     "vault",
@@ -99,6 +101,8 @@ const PARTS: [&str; 37] = [
     "contents",
     "console",
     "one-socket",
+    "exec-output",
+    "first-container",
     "logs",
     "launcher",
     "takeover",
@@ -221,6 +225,8 @@ fn measure_part(scene: &Scene, part: &str, rounds: usize) -> Result<()> {
         "identities" => fleet::identities(scene, rounds),
         "sources" => fleet::sources(scene, rounds),
         "one-socket" => one_socket::one_socket(scene, rounds),
+        "exec-output" => one_socket::exec_output(scene, rounds),
+        "first-container" => first_container::first_container(scene, rounds),
         "logs" => logs::logs(scene, rounds),
         "launcher" => launcher::launcher(scene, rounds),
         "takeover" => takeover::takeover(rounds),

@@ -1,5 +1,6 @@
 //! The parts in which Waxseal works together with Docker Engine.
 
+pub(crate) mod first_container;
 pub(crate) mod launcher;
 pub(crate) mod logs;
 pub(crate) mod one_socket;

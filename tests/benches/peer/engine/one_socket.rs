@@ -13,7 +13,7 @@ use std::{
 use anyhow::{Context, Result, ensure};
 use rustix::process::Signal;
 use serde_json::json;
-use waxseal_tests::{DaemonOptions, Engine, EngineSwarm, Scene, Waxseal};
+use waxseal_tests::{Cli, DaemonOptions, Engine, EngineSwarm, Scene, Waxseal};
 
 use crate::{
     clients::{http, relay},
@@ -54,20 +54,37 @@ pub(crate) fn one_socket(scene: &Scene, rounds: usize) -> Result<()> {
     let hung = pings(&daemon.engine, "the engine hangs");
     engine.signal(Signal::CONT)?;
     hung?;
-    engine.docker.ok(&[
-        "run",
-        "-d",
-        "--name",
-        "rests",
-        "--network",
-        "host",
-        "bb:1",
-        "sleep",
-        "100000",
-    ])?;
+    start_container(&engine.docker)?;
     execs(scene, sockets, rounds)?;
     engine.docker.ok(&["rm", "-f", "rests"])?;
     transfers(scene, sockets, daemon.pid()?, rounds)
+}
+
+/// Measures how fast the Docker CLI gets the output of `exec` through each socket.
+pub(crate) fn exec_output(scene: &Scene, rounds: usize) -> Result<()> {
+    let hosts = EngineSwarm::gated(scene, 1, 0, &[], &[])?;
+    let sockets = [&hosts.managers.nodes[0].engine, &hosts.engines[0].engine];
+    start_container(&hosts.engines[0].docker)?;
+    let docker = &scene.machine().docker()?.cli;
+    let words = Vec::from_iter(
+        "exec rests busybox dd if=/dev/zero bs=1M count=1024 status=none".split(' '),
+    );
+    let mut times = Pairs::of(["one socket", "the engine's"]);
+    for round in 0..rounds {
+        for side in [round % 2, (round + 1) % 2] {
+            let runs = [&mut times.ours, &mut times.other];
+            runs[side].push(timed(&mut client(docker, sockets[side], &words))?);
+        }
+    }
+    let title = "docker exec with 1 GiB of output";
+    report::figure(title, "ms", &times, None, |took| report::millis(*took));
+    println!("target: ratio ≤ 1.05×\n");
+    hosts.engines[0].docker.ok(&["rm", "-f", "rests"]).map(drop)
+}
+
+fn start_container(docker: &Cli) -> Result<()> {
+    let words = "run -d --name rests --network host bb:1 sleep 100000";
+    docker.ok(&Vec::from_iter(words.split(' '))).map(drop)
 }
 
 /// Compares the idle daemon with a daemon that has no engine.
