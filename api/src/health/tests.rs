@@ -460,7 +460,8 @@ async fn a_failed_refresh_is_rated_by_what_the_tasks_stand_to_lose() {
         .await;
     let mut ids = Vec::new();
     for driver in ["store", "generate"] {
-        let secret = json!({"Name": driver, "Driver": {"Name": driver}});
+        let options = (driver == "store").then(|| json!({"ref": "key"}));
+        let secret = json!({"Name": driver, "Driver": {"Name": driver, "Options": options}});
         let response = client.post("/secrets/create", &secret).await;
         let created: serde_json::Value = serde_json::from_str(&response.text).unwrap();
         ids.push(created["ID"].as_str().expect(&response.text).to_owned());
