@@ -28,6 +28,8 @@ use std::{
 
 use anyhow::{Context, Result, anyhow, ensure};
 use parking_lot::Mutex;
+// The fake cluster imports the API's types from here.
+use waxseal_api as cluster;
 use waxseal_test_runner::Runner;
 
 /// CPU time limit per input. It is about a hundred times the slowest seed's time.

@@ -1,4 +1,4 @@
-//! An in-memory [`Cluster`](crate::Cluster) that applies commands immediately.
+//! An in-memory cluster that applies commands immediately. The fuzz targets include this file too.
 
 use std::sync::Arc;
 
@@ -24,9 +24,9 @@ use waxseal_cluster::{
 use zeroize::Zeroizing;
 
 use crate::cluster::{
-    ClusterError, DaemonInfo, InitRequest, JoinRequest, LocalNode, LocalNodeState, LogLine,
-    LogRequest, ManagerGroup, Membership, NodeControl, RestoreRequest, Restored, ShareProgress,
-    StateReader, Store, Unlocked,
+    ClusterError, DaemonInfo, Fetched, InitRequest, JoinRequest, LocalNode, LocalNodeState,
+    LogLine, LogRequest, ManagerGroup, Membership, NodeControl, RestoreRequest, Restored,
+    ShareProgress, StateReader, Store, Unlocked,
 };
 
 /// The time at which tests start: 2026-11-20T04:35:41Z.
@@ -43,6 +43,7 @@ pub(crate) struct FakeCluster {
     changes: broadcast::Sender<ChangeRecord>,
 }
 
+#[derive(Clone)]
 struct Inner {
     local: LocalNode,
     state: State,
@@ -178,6 +179,13 @@ impl FakeCluster {
         let mut snapshot = inner.state.snapshot();
         edit(&mut snapshot);
         inner.state = State::restore(snapshot, Arc::new(PlainCipher)).unwrap();
+    }
+
+    /// Returns a function that undoes all later changes.
+    #[allow(dead_code, reason = "only the fuzz targets use it")]
+    pub(crate) fn checkpoint(self: &Arc<Self>) -> Box<dyn Fn()> {
+        let (cluster, saved) = (Arc::clone(self), self.lock().clone());
+        Box::new(move || *cluster.lock() = saved.clone())
     }
 
     /// Sets the node's view of the Raft group.
@@ -692,7 +700,7 @@ impl Store for FakeCluster {
     }
 
     /// Every store returns the reference as the value, except that `broken` fails.
-    async fn fetch_secret(&self, fetch: &Fetch) -> Result<crate::Fetched, ClusterError> {
+    async fn fetch_secret(&self, fetch: &Fetch) -> Result<Fetched, ClusterError> {
         Ok(match fetch.reference.rsplit('/').next() {
             Some("broken") => Err(waxseal_sources::FetchError {
                 message: "the program failed".into(),

@@ -20,8 +20,10 @@ impl Registry for FakeCluster {
         _: RegistryCredentials,
         local: LocalRegistries,
     ) -> Result<ImageDescription, RegistryError> {
-        let registry = ImageReference::parse(&image).unwrap().registry();
-        self.check_address(registry.to_owned(), local).await?;
+        if let Some(image) = ImageReference::parse(&image) {
+            self.check_address(image.registry().to_owned(), local)
+                .await?;
+        }
         Err(RegistryError::NotFound(
             "no registry is available".to_owned(),
         ))

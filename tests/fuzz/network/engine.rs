@@ -1,9 +1,6 @@
 //! Fuzzes the API's JSON, paths, queries, and filters through the full server.
 
-use std::{
-    sync::{Arc, LazyLock},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use http::{Request, StatusCode, header::CONTENT_TYPE};
@@ -11,10 +8,9 @@ use http_body_util::{BodyExt, Full};
 use serde_json::{Value, json};
 use tokio::{runtime::Runtime, time::timeout};
 use waxseal_api::{EngineService, Server, openapi_document};
-use waxseal_ca::RootAuthority;
 use waxseal_cluster::{PlainCipher, State};
 
-use super::cluster::{InMemory, NOW, WORKER};
+use super::cluster::FakeCluster;
 use crate::Target;
 
 /// A secret's data in Base64, which no response may contain.
@@ -32,9 +28,6 @@ const SETUP: [&str; 7] = [
 ];
 /// How long a response may take on the paused clock before it counts as endless.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
-
-static ROOT: LazyLock<RootAuthority> =
-    LazyLock::new(|| RootAuthority::generate(NOW).expect("a root"));
 
 pub(crate) fn targets() -> Vec<Target> {
     vec![Target {
@@ -82,7 +75,11 @@ pub(crate) fn targets() -> Vec<Target> {
 
 struct World {
     runtime: Runtime,
-    cluster: Arc<InMemory>,
+    cluster: Arc<FakeCluster>,
+    worker: String,
+    /// A line of the root's key.
+    root_key: String,
+    reset: Box<dyn Fn()>,
     service: EngineService,
 }
 
@@ -94,10 +91,16 @@ impl World {
     fn new() -> World {
         let mut runtime = tokio::runtime::Builder::new_current_thread();
         let runtime = runtime.enable_time().start_paused(true).build();
-        let cluster = Arc::new(InMemory::new(&ROOT));
-        let world = World {
-            runtime: runtime.expect("a runtime"),
+        let runtime = runtime.expect("a runtime");
+        let cluster = runtime.block_on(FakeCluster::manager());
+        let key = cluster.look(|state| Some(state.cluster()?.root_ca.as_ref()?.ca_key.clone()));
+        let key = String::from_utf8(key.expect("a root")).expect("PEM");
+        let mut world = World {
+            runtime,
             service: Server::new(Arc::clone(&cluster).into()).service(Some(0)),
+            worker: cluster.add_worker("worker", true),
+            root_key: key.lines().nth(1).expect("a key").to_owned(),
+            reset: cluster.checkpoint(),
             cluster,
         };
         for input in SETUP {
@@ -108,6 +111,7 @@ impl World {
         world
             .send(b"GET /waxseal/v1/openapi.json")
             .expect("a response");
+        world.reset = world.cluster.checkpoint();
         world
     }
 
@@ -137,18 +141,22 @@ impl World {
     }
 }
 
-pub(super) fn populated_cluster() -> Arc<InMemory> {
-    WORLD.with(|world| Arc::clone(&world.cluster))
+/// Returns the cluster with the objects of [`SETUP`], after undoing all other changes.
+pub(super) fn populated_cluster() -> Arc<FakeCluster> {
+    WORLD.with(|world| {
+        (world.reset)();
+        Arc::clone(&world.cluster)
+    })
 }
 
 /// Returns requests for every route in the OpenAPI document, with every parameter and field.
 fn seeds() -> Vec<Vec<u8>> {
-    WORLD.with(|_| ());
+    let worker = WORLD.with(|world| world.worker.clone());
     let document = openapi_document();
     let mut seeds: Vec<String> = SETUP.map(|setup| setup.replace("app", "new")).into();
     for (path, methods) in document["paths"].as_object().expect("paths") {
         let id = if path.contains("/nodes/") {
-            WORKER
+            &worker
         } else {
             "app"
         };
@@ -201,12 +209,12 @@ fn example(schema: &Value, document: &Value) -> Value {
 
 fn check(input: &[u8]) -> String {
     WORLD.with(|world| {
-        let start = world.cluster.reset();
+        let start = populated_cluster().look(State::clone);
         let Some((status, body)) = world.send(input) else {
             return "no response".to_owned();
         };
         assert_no_secrets(input, &body);
-        judge(&world.cluster, start, status, &body);
+        (world.cluster).look(|after| judge(after, &start, status, &body));
         format!("{status} {}", body[..body.len().min(200)].escape_ascii())
     })
 }
@@ -217,12 +225,8 @@ pub(super) fn assert_no_secrets(request: &[u8], response: &[u8]) {
         String::from_utf8_lossy(request),
         String::from_utf8_lossy(response),
     );
-    let key = ROOT.key_pem();
-    for secret in [
-        key.lines().nth(1).expect("a key"),
-        SECRET,
-        "secret-marker-data",
-    ] {
+    let key = WORLD.with(|world| world.root_key.clone());
+    for secret in [&key, SECRET, "secret-marker-data"] {
         assert!(
             !response.contains(secret) || request.contains(secret),
             "{response}"
@@ -230,8 +234,7 @@ pub(super) fn assert_no_secrets(request: &[u8], response: &[u8]) {
     }
 }
 
-fn judge(cluster: &InMemory, start: &State, status: StatusCode, response: &[u8]) {
-    let after = cluster.state();
+fn judge(after: &State, start: &State, status: StatusCode, response: &[u8]) {
     let is_unchanged = after.snapshot() == start.snapshot();
     if !status.is_success() {
         assert!(
@@ -248,7 +251,8 @@ fn judge(cluster: &InMemory, start: &State, status: StatusCode, response: &[u8])
         );
         return;
     }
-    if is_unchanged {
+    // A forced leave erases the state.
+    if is_unchanged || after.cluster().is_none() {
         return;
     }
     // An accepted request must leave a valid state that survives a snapshot and restore.

@@ -6,7 +6,6 @@ use std::{
     io::{ErrorKind, Read, Write},
     net::Shutdown,
     os::unix::net::{UnixListener, UnixStream},
-    sync::Arc,
     time::Duration,
 };
 
@@ -15,7 +14,7 @@ use tokio::{runtime::Runtime, task::yield_now, time::sleep};
 use waxseal_api::{Listener, Server};
 use waxseal_cluster::objects::{Role, SocketCredential};
 
-use super::{cluster::InMemory, engine};
+use super::engine;
 use crate::{
     Target,
     part::{Part, part, target, text},
@@ -109,7 +108,6 @@ fn deployment() -> String {
 
 struct World {
     runtime: Runtime,
-    cluster: Arc<InMemory>,
     engine: UnixListener,
     directory: TempDir,
 }
@@ -132,7 +130,7 @@ impl World {
         engine.set_nonblocking(true).expect("a socket");
         let cluster = engine::populated_cluster();
         // The version file can't be written, which keeps the disk out of the way.
-        let server = Server::new(Arc::clone(&cluster).into());
+        let server = Server::new(cluster.into());
         let server = server.with_engine(path("engine"), path("missing/version"));
         let (admin, deployer) = (path("admin"), path("deployer"));
         let credential = SocketCredential {
@@ -150,7 +148,6 @@ impl World {
         runtime.spawn(async move { server.serve(listeners, pending()).await });
         World {
             runtime,
-            cluster,
             engine,
             directory,
         }
@@ -159,7 +156,7 @@ impl World {
     /// Sends `request` to a socket, and lets the engine respond to everything with `body`. Returns
     /// the response and the request lines that the engine saw.
     fn exchange(&self, socket: &str, request: &[u8], body: &[u8]) -> (Vec<u8>, Vec<String>) {
-        self.cluster.reset();
+        engine::populated_cluster();
         let mut client = UnixStream::connect(self.directory.path().join(socket)).expect("a server");
         client.set_nonblocking(true).expect("a socket");
         client
