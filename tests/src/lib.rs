@@ -19,6 +19,7 @@ mod system;
 
 pub use checks::golden::{golden, golden_with_version};
 pub use checks::history;
+pub use checks::nodes::{ROLE_CHANGE, interruption_delays};
 pub use checks::quiet::{EverydayWork, RunCommand, stays_quiet};
 pub use checks::search::{Finding, Markers, find};
 pub use checks::wait::{assume_slow_checks, eventually, holds_for, stretched};

@@ -51,14 +51,6 @@ fn seen(manager: &Waxseal, id: &str) -> Result<Value> {
     manager.engine.get(&format!("/nodes/{id}"))
 }
 
-fn is_ready(manager: &Waxseal, id: &str) -> Result<()> {
-    eventually(format!("{id} is ready"), SOON, || {
-        let node = seen(manager, id)?;
-        ensure!(node["Status"]["State"] == "ready", "{}", node["Status"]);
-        Ok(())
-    })
-}
-
 fn serial(node: &Waxseal) -> Result<String> {
     let leaf = node.data_root().join("swarm/certificates/swarm-node.crt");
     let mut openssl = Command::new("openssl");
@@ -81,7 +73,7 @@ fn shorten(manager: &Waxseal, id: &str) -> Result<()> {
 /// Keeps a node offline until its certificate has expired.
 fn miss(clock: &mut WallClock, manager: &Waxseal, node: &mut Waxseal, id: &str) -> Result<()> {
     shorten(manager, id)?;
-    is_ready(manager, id)?;
+    manager.engine.sees_ready(id)?;
     node.stop()?;
     clock.advance(LATER)?;
     eventually("it is known to be away", SOON, || {
@@ -102,14 +94,14 @@ fn a_worker_whose_certificate_expired_returns_once_and_not_for_ever() -> Result<
         let mut worker = clock.daemon(scene, "worker")?;
         worker.join(&manager.worker_token()?, &manager.remote())?;
         let id = node_id(&worker.engine)?;
-        is_ready(&manager, &id)?;
+        manager.engine.sees_ready(&id)?;
 
         // 1. Within the window, the node rejoins automatically with the same ID and a new key.
         miss(&mut clock, &manager, &mut worker, &id)?;
         let old = serial(&worker)?;
         let copy = copied(scene, &worker, &clock)?;
         worker.up()?;
-        is_ready(&manager, &id)?;
+        manager.engine.sees_ready(&id)?;
         ensure!(serial(&worker)? != old, "{old}");
         ensure!(node_id(&worker.engine)? == id, "another node");
         eventually("it says that all is well", SOON, || {
@@ -139,7 +131,7 @@ fn a_worker_whose_certificate_expired_returns_once_and_not_for_ever() -> Result<
         let refused = manager.cli.fails(&other)?;
         ensure!(refused.contains("is waiting with key"), "{refused}");
         manager.cli.ok(&["node", "approve", &id])?;
-        is_ready(&manager, &id)?;
+        manager.engine.sees_ready(&id)?;
 
         // 4. A removed node can never rejoin.
         manager.cli.ok(&["node", "return-window", "30d"])?;
@@ -188,7 +180,7 @@ fn clone_is_refused(
     })?;
     copy.kill()?;
     // The host that rejoined first is still a member.
-    is_ready(manager, id)?;
+    manager.engine.sees_ready(id)?;
     ensure!(warnings(worker)? == "[]", "{}", warnings(worker)?);
     Ok(())
 }

@@ -6,28 +6,13 @@ use anyhow::{Result, ensure};
 use waxseal_tests::{
     DaemonOptions, Managers, Waxseal, eventually,
     fault::{Fault, Op},
-    long_run, manager_token, next_write, scenario,
+    interruption_delays, manager_token, next_write, scenario,
 };
 
 use super::SOON;
 
-/// Delays between the request and the interruption.
-const MOMENTS_MS: [u64; 3] = [30, 250, 600];
-const LONG_MOMENTS: u64 = 24;
-const LONG_STEP_MS: u64 = 45;
 /// Duration of each disk sync, which leaves a window for the interruption.
 const SYNC: Duration = Duration::from_millis(60);
-
-fn moments() -> Vec<Duration> {
-    let millis: Vec<u64> = if long_run() {
-        (0..LONG_MOMENTS)
-            .map(|number| number * LONG_STEP_MS)
-            .collect()
-    } else {
-        MOMENTS_MS.to_vec()
-    };
-    millis.into_iter().map(Duration::from_millis).collect()
-}
 
 fn slow() -> DaemonOptions {
     DaemonOptions {
@@ -87,7 +72,7 @@ fn a_join_that_is_cut_short_costs_no_quorum() -> Result<()> {
         let mut first = Waxseal::start(scene, "first", &slow())?;
         first.init(&[])?;
         let mut node = Waxseal::start(scene, "node", &slow())?;
-        for (round, moment) in moments().into_iter().enumerate() {
+        for (round, moment) in interruption_delays().into_iter().enumerate() {
             let name = format!("before{round}");
             next_write(&first.engine, &name, SOON)?;
             let token = manager_token(&first)?;

@@ -1,34 +1,11 @@
 //! Tests promoting and demoting nodes.
 
-use std::{fs, time::Duration};
+use std::fs;
 
 use anyhow::{Result, ensure};
-use waxseal_tests::{Waxseal, eventually, next_write, node_id, scenario, standings};
+use waxseal_tests::{Waxseal, eventually, next_write, node_id, scenario};
 
 use super::{FAILOVER, SOON};
-
-/// Timeout for a role change. A node that has the maximum number of certificates must wait a minute
-/// for the older ones to be superseded, and then retry.
-const CHANGE: Duration = Duration::from_secs(150);
-
-/// Waits until the node list shows this reachability (`""` for a worker) and the node itself
-/// agrees.
-fn becomes(asked: &Waxseal, node: &Waxseal, reachability: &str) -> Result<()> {
-    let id = node_id(&node.engine)?;
-    eventually(format!("{id} becomes {reachability:?}"), CHANGE, || {
-        let all = standings(&asked.engine)?;
-        let is = all
-            .iter()
-            .any(|one| one.id == id && one.reachability == reachability);
-        ensure!(is, "{all:?}");
-        let info = node.engine.get("/info")?;
-        let controls = info["Swarm"]["ControlAvailable"]
-            .as_bool()
-            .unwrap_or_default();
-        ensure!(controls != reachability.is_empty(), "{}", info["Swarm"]);
-        Ok(())
-    })
-}
 
 #[test]
 #[ignore = "needs root and Docker Engine; run tests/run"]
@@ -50,7 +27,7 @@ fn a_worker_is_promoted_and_demoted() -> Result<()> {
                 said.contains("promoted to a manager in the swarm"),
                 "{said}"
             );
-            becomes(&first, &node, "reachable")?;
+            first.engine.sees_role(&node.engine, "reachable")?;
             ensure!(node_id(&node.engine)? == id, "the node id changed");
             let name = format!("made-{round}");
             node.docker
@@ -70,7 +47,7 @@ fn a_worker_is_promoted_and_demoted() -> Result<()> {
             // 2. After demotion, the node is a worker without a Raft log.
             let said = first.docker.ok(&["node", "demote", &id])?;
             ensure!(said.contains("demoted in the swarm"), "{said}");
-            becomes(&first, &node, "")?;
+            first.engine.sees_role(&node.engine, "")?;
             eventually("its log is gone", SOON, || {
                 ensure!(!has_log(&node)?, "there is a log");
                 Ok(())

@@ -3,6 +3,7 @@
 mod findings;
 pub(crate) mod golden;
 pub mod history;
+pub(crate) mod nodes;
 pub(crate) mod quiet;
 pub(crate) mod search;
 pub(crate) mod wait;

@@ -8,7 +8,7 @@ use waxseal_tests::{
     DaemonOptions, Managers, Switch, Waxseal, eventually, local_scenario, scenario,
 };
 
-use super::{SOON, traced, warns, works, write};
+use super::{SOON, traced, write};
 
 #[test]
 #[ignore = "slow; run tests/run"]
@@ -31,7 +31,7 @@ fn a_manager_unlocks_itself_with_a_command() -> Result<()> {
         let mut node = Waxseal::start(scene, "node", &traced(&words))?;
         node.init(&["--autolock"])?;
         // 1. The first key is stored automatically, and so is the next.
-        works(&node)?;
+        node.engine.can_unlock()?;
         node.restart()?;
         node.reaches("active")?;
         node.cli.ok(&["swarm", "unlock-key", "--rotate"])?;
@@ -46,7 +46,8 @@ fn a_manager_unlocks_itself_with_a_command() -> Result<()> {
         write(&fetch, &failing, 0o700)?;
         node.up()?;
         node.reaches("locked")?;
-        warns(&node, "exit status: 7: no route to the vault, SWMKEY-1-...")?;
+        node.engine
+            .warns("exit status: 7: no route to the vault, SWMKEY-1-...")?;
         write(&fetch, &fetched, 0o700)?;
         eventually("it unlocks itself", SOON, || node.reaches("active"))?;
         // 3. A command that has started to hang doesn't pass the check before a restart.
@@ -211,7 +212,9 @@ fn a_shared_store_holds_exactly_the_keys_that_managers_need() -> Result<()> {
         group.nodes[2].up()?;
         group.nodes[2].reaches("locked")?;
         group.nodes[2].unlock(&first)?;
-        warns(&group.nodes[2], "the stored key won't be updated")?;
+        group.nodes[2]
+            .engine
+            .warns("the stored key won't be updated")?;
         ensure!(fs::read_to_string(&vault)? == current);
         // 3. Once it has caught up, the earlier keys are removed.
         fs::write(&vault, &keys)?;

@@ -9,7 +9,7 @@ use waxseal_tests::{
     local_scenario, scenario,
 };
 
-use super::{SOON, options, peers, works, write};
+use super::{SOON, options, peers, write};
 
 /// Longer than the test, so that the step is blocked until the daemon is killed.
 const HELD: Duration = Duration::from_secs(600);
@@ -94,7 +94,7 @@ fn a_restart_syncs_a_key_before_it_encrypts_with_it() -> Result<()> {
             ("/store", "certificates/swarm-node.key"),
             ("swarm/certificates", "raft/vote"),
         ] {
-            works(&node)?;
+            node.engine.can_unlock()?;
             kill_at(&mut node, &cli, directory, Op::SyncDir)?;
             let path = scene.dir().join("node/data/swarm").join(encrypted);
             let before = fs::read(&path)?;
@@ -122,7 +122,7 @@ fn alone(scene: &Scene, options: &DaemonOptions, steps: &[(&str, Op)]) -> Result
     };
     let mut node = Waxseal::start(scene, "node", &options)?;
     node.init(&["--autolock"])?;
-    works(&node)?;
+    node.engine.can_unlock()?;
     let cli = node.cli.clone();
     killed_at_each_step(&mut node, &cli, steps)?;
     node.cli.ok(&["swarm", "leave", "--force"])?;
@@ -139,7 +139,7 @@ fn killed_at_each_step(node: &mut Waxseal, cli: &Cli, steps: &[(&str, Op)]) -> R
             SOON,
             || node.reaches("active"),
         )?;
-        works(node)?;
+        node.engine.can_unlock()?;
     }
     Ok(())
 }

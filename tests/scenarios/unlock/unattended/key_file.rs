@@ -5,7 +5,7 @@ use std::{fs, os::unix::fs::PermissionsExt};
 use anyhow::{Result, ensure};
 use waxseal_tests::{Waxseal, eventually, local_scenario};
 
-use super::{SOON, options, traced, warns, works, write};
+use super::{SOON, options, traced, write};
 
 #[test]
 #[ignore = "slow; run tests/run"]
@@ -18,16 +18,16 @@ fn a_manager_unlocks_itself_with_a_file() -> Result<()> {
         let first = node.unlock_key()?;
         // 1. A missing file causes a warning both before and after a restart. A manual unlock still
         //    works.
-        warns(&node, "unlock key does not exist")?;
+        node.engine.warns("unlock key does not exist")?;
         node.restart()?;
         node.reaches("locked")?;
-        warns(&node, "unlock key does not exist")?;
+        node.engine.warns("unlock key does not exist")?;
         let said = node.cli.run(&["status"])?.out();
         ensure!(said.contains("(not ready)"), "{said}");
         node.unlock(&first)?;
         // 2. The daemon fills an empty file, which then unlocks the manager.
         write(&file, "", 0o600)?;
-        works(&node)?;
+        node.engine.can_unlock()?;
         ensure!(fs::read_to_string(&file)?.trim() == first);
         node.restart()?;
         node.reaches("active")?;
@@ -45,21 +45,22 @@ fn a_manager_unlocks_itself_with_a_file() -> Result<()> {
         fs::set_permissions(&file, fs::Permissions::from_mode(0o640))?;
         node.up()?;
         node.reaches("locked")?;
-        warns(&node, &format!("chmod 600 '{shown}'"))?;
+        node.engine.warns(&format!("chmod 600 '{shown}'"))?;
         fs::set_permissions(&file, fs::Permissions::from_mode(0o600))?;
         eventually("it unlocks itself", SOON, || node.reaches("active"))?;
         // 5. A file that the daemon doesn't manage is outdated after a rotation.
         write(&file, &format!("\u{feff}KEY = \"{second}\"\r\n"), 0o600)?;
-        works(&node)?;
+        node.engine.can_unlock()?;
         node.cli.ok(&["swarm", "unlock-key", "--rotate"])?;
         let third = node.unlock_key()?;
-        warns(&node, "is not the current unlock key")?;
+        node.engine.warns("is not the current unlock key")?;
         node.restart()?;
         node.reaches("locked")?;
-        warns(&node, "possibly because the unlock key was rotated")?;
+        node.engine
+            .warns("possibly because the unlock key was rotated")?;
         node.unlock(&third)?;
         write(&file, &third, 0o600)?;
-        works(&node)?;
+        node.engine.can_unlock()?;
         // 6. With autolock off, there is nothing to unlock.
         node.cli.ok(&["swarm", "update", "--autolock=false"])?;
         eventually("nothing is shown", SOON, || {
@@ -90,14 +91,14 @@ fn a_manager_unlocks_itself_with_a_credential() -> Result<()> {
         node.init(&["--autolock"])?;
         let key = node.unlock_key()?;
         let empty = format!("invalid key file {}: it is empty", credential.display());
-        warns(&node, &empty)?;
+        node.engine.warns(&empty)?;
         write(&credential, &key, 0o440)?;
-        works(&node)?;
+        node.engine.can_unlock()?;
         node.restart()?;
         node.reaches("active")?;
         // systemd passes a copy, so the daemon explains how to recreate the original.
         node.cli.ok(&["swarm", "unlock-key", "--rotate"])?;
-        warns(&node, "systemd-creds encrypt --name=key")?;
+        node.engine.warns("systemd-creds encrypt --name=key")?;
         ensure!(fs::read_to_string(&credential)? == key);
         node.cli.ok(&["swarm", "leave", "--force"])?;
         Ok(())

@@ -8,9 +8,8 @@ mod shares;
 
 use std::{fs, os::unix::fs::PermissionsExt, path::Path, time::Duration};
 
-use anyhow::{Result, ensure};
-use serde_json::Value;
-use waxseal_tests::{DaemonOptions, Waxseal, eventually};
+use anyhow::Result;
+use waxseal_tests::DaemonOptions;
 
 /// Timeout for a daemon to recheck its saved keys.
 const SOON: Duration = Duration::from_secs(60);
@@ -39,39 +38,4 @@ fn write(path: &Path, text: &str, mode: u32) -> Result<()> {
     fs::set_permissions(&staged, fs::Permissions::from_mode(mode))?;
     fs::rename(&staged, path)?;
     Ok(())
-}
-
-/// Waits for a warning in `docker info`, which `waxseal status` shows too.
-fn warns(node: &Waxseal, part: &str) -> Result<()> {
-    eventually(format!("a warning about {part}"), SOON, || {
-        let info = node.engine.get("/info")?;
-        ensure!(has(&info["Warnings"], part), "{}", info["Warnings"]);
-        Ok(())
-    })?;
-    let status = node.engine.get("/waxseal/v1/status")?;
-    ensure!(has(&status["warnings"], part), "{status}");
-    Ok(())
-}
-
-/// Waits until every unlock method is reported as working.
-fn works(node: &Waxseal) -> Result<()> {
-    eventually("each way works", SOON, || {
-        let status = node.engine.get("/waxseal/v1/status")?;
-        let ways = status["unlock_ways"]
-            .as_array()
-            .cloned()
-            .unwrap_or_default();
-        ensure!(
-            !ways.is_empty() && ways.iter().all(|way| way["works"] == true),
-            "{status}"
-        );
-        Ok(())
-    })
-}
-
-fn has(texts: &Value, part: &str) -> bool {
-    let texts = texts.as_array().into_iter().flatten();
-    texts
-        .filter_map(Value::as_str)
-        .any(|text| text.contains(part))
 }

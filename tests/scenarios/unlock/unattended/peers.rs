@@ -8,7 +8,7 @@ use waxseal_tests::{
     DaemonOptions, Managers, Scene, Switch, Waxseal, eventually, manager_token, run, scenario,
 };
 
-use super::{SOON, warns, works};
+use super::SOON;
 
 /// Starts three managers that unlock each other, each on its own host, plus a spare host.
 pub(super) fn helpful(scene: &Scene) -> Result<(Switch, Managers)> {
@@ -80,13 +80,13 @@ fn a_copied_disk_stays_shut_and_a_full_outage_needs_somebody() -> Result<()> {
         ensure!(copying.code == 0, "cp: {}", copying.err());
         copy.up()?;
         copy.reaches("locked")?;
-        warns(&copy, "are not allowed for this manager")?;
+        copy.engine.warns("are not allowed for this manager")?;
         // 2. The original manager starts again, and is distinguished from its copy.
         group.nodes[2].up()?;
         unlocks_itself(&group.nodes[2])?;
         copy.restart()?;
         copy.reaches("locked")?;
-        warns(&copy, "is running elsewhere")?;
+        copy.engine.warns("is running elsewhere")?;
         copy.kill()?;
         // 3. If all managers are down, none unlocks automatically until a majority is unlocked.
         for node in &mut group.nodes {
@@ -96,7 +96,9 @@ fn a_copied_disk_stays_shut_and_a_full_outage_needs_somebody() -> Result<()> {
             node.up()?;
             node.reaches("locked")?;
         }
-        warns(&group.nodes[0], "no other manager is reachable")?;
+        group.nodes[0]
+            .engine
+            .warns("no other manager is reachable")?;
         group.nodes[0].unlock(&key)?;
         group.nodes[1].unlock(&key)?;
         unlocks_itself(&group.nodes[2])?;
@@ -115,7 +117,7 @@ fn a_disk_in_other_hardware_stays_shut() -> Result<()> {
         fs::write(&id, "4c4c4544-0043\n")?;
         group.nodes[2].up()?;
         group.nodes[2].reaches("locked")?;
-        warns(&group.nodes[2], "this hardware differs")?;
+        group.nodes[2].engine.warns("this hardware differs")?;
         // Move the disk back to its own hardware.
         group.nodes[2].stop()?;
         fs::write(&id, "4c4c4544-0042\n")?;
@@ -128,7 +130,7 @@ fn a_disk_in_other_hardware_stays_shut() -> Result<()> {
         group.nodes[2].up()?;
         group.nodes[2].unlock(&key)?;
         group.settled()?;
-        works(&group.nodes[2])?;
+        group.nodes[2].engine.can_unlock()?;
         group.nodes[2].restart()?;
         unlocks_itself(&group.nodes[2])
     })

@@ -3,7 +3,7 @@
 use anyhow::{Result, ensure};
 use waxseal_tests::{Waxseal, local_scenario};
 
-use super::{traced, warns};
+use super::traced;
 
 fn split(node: &Waxseal) -> Result<Vec<String>> {
     let words = [
@@ -67,7 +67,7 @@ fn shares_unlock_a_manager_together_until_the_key_is_rotated() -> Result<()> {
         node.cli.ok(&verify)?;
         node.cli.ok(&["swarm", "unlock-key", "--rotate"])?;
         ensure!(!node.cli.ok(&["status"])?.contains("3 of 5 shares"));
-        warns(&node, "its 5 shares are invalid")?;
+        node.engine.warns("its 5 shares are invalid")?;
         let said = node.cli.run(&["unlock-key", "--rotate", "-q"])?.err();
         ensure!(said.contains("its 5 shares are invalid"), "{said}");
         let (new, other) = (split(&node)?, split(&node)?);

@@ -3,7 +3,6 @@
 use std::{path::Path, time::Duration};
 
 use anyhow::{Result, ensure};
-use serde_json::Value;
 use waxseal_simulation::{Node, ROOT, simulate};
 use waxseal_tests::{Workload, eventually};
 
@@ -52,7 +51,7 @@ fn a_restart_of_any_minority_needs_nobody() -> Result<()> {
             group.nodes[index].up()?;
             unlocks_itself(&group.nodes[index])?;
             group.settled()?;
-            works(&group.nodes[index])?;
+            group.nodes[index].engine.can_unlock()?;
         }
         // A disk from before a rotation needs the previous key, because it could be a copy.
         let previous = group.nodes[0].unlock_key()?;
@@ -68,7 +67,9 @@ fn a_restart_of_any_minority_needs_nobody() -> Result<()> {
             rotated.err()
         );
         group.nodes[2].up()?;
-        warns(&group.nodes[2], "changed while this manager was offline")?;
+        group.nodes[2]
+            .engine
+            .warns("changed while this manager was offline")?;
         group.nodes[2].unlock(&previous)?;
         group.settled()?;
         // A rotation returns only when a restart is safe.
@@ -111,39 +112,4 @@ fn an_unlocked_manager_prints_the_key_without_a_quorum() -> Result<()> {
         group.settled()?;
         Ok(())
     })
-}
-
-/// Waits for a warning in `docker info`, which `waxseal status` shows too.
-fn warns(node: &Node, part: &str) -> Result<()> {
-    eventually(format!("a warning about {part}"), SOON, || {
-        let info = node.engine.get("/info")?;
-        ensure!(has(&info["Warnings"], part), "{}", info["Warnings"]);
-        Ok(())
-    })?;
-    let status = node.engine.get("/waxseal/v1/status")?;
-    ensure!(has(&status["warnings"], part), "{status}");
-    Ok(())
-}
-
-/// Waits until every unlock method is reported as working.
-fn works(node: &Node) -> Result<()> {
-    eventually("each way works", SOON, || {
-        let status = node.engine.get("/waxseal/v1/status")?;
-        let ways = status["unlock_ways"]
-            .as_array()
-            .cloned()
-            .unwrap_or_default();
-        ensure!(
-            !ways.is_empty() && ways.iter().all(|way| way["works"] == true),
-            "{status}"
-        );
-        Ok(())
-    })
-}
-
-fn has(texts: &Value, part: &str) -> bool {
-    let texts = texts.as_array().into_iter().flatten();
-    texts
-        .filter_map(Value::as_str)
-        .any(|text| text.contains(part))
 }

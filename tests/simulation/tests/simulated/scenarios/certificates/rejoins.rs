@@ -23,14 +23,6 @@ fn seen(manager: &Node, id: &str) -> Result<Value> {
     manager.engine.get(&format!("/nodes/{id}"))
 }
 
-fn is_ready(manager: &Node, id: &str) -> Result<()> {
-    eventually(format!("{id} is ready"), SOON, || {
-        let node = seen(manager, id)?;
-        ensure!(node["Status"]["State"] == "ready", "{}", node["Status"]);
-        Ok(())
-    })
-}
-
 fn serial(node: &Node) -> Result<String> {
     read_leaf(node, |leaf| leaf.raw_serial_as_string())
 }
@@ -50,7 +42,7 @@ fn shorten(manager: &Node, id: &str) -> Result<()> {
 /// Keeps a node offline until its certificate has expired.
 fn miss(manager: &Node, node: &mut Node, id: &str) -> Result<()> {
     shorten(manager, id)?;
-    is_ready(manager, id)?;
+    manager.engine.sees_ready(id)?;
     node.stop()?;
     skip(LATER);
     eventually("it is known to be away", SOON, || {
@@ -78,7 +70,7 @@ fn a_manager_whose_certificate_expired_returns_to_the_others() -> Result<()> {
             .cli
             .ok_with_input(&["secret", "create", "meanwhile", "-"], b"x")?;
         third.up()?;
-        is_ready(&first, &id)?;
+        first.engine.sees_ready(&id)?;
         eventually("it is reached, and has what was written", SOON, || {
             let node = seen(&first, &id)?;
             let reached = node["ManagerStatus"]["Reachability"] == "reachable";
@@ -111,7 +103,7 @@ fn a_worker_that_missed_rotations_returns_unless_the_root_was_compromised() -> R
         let mut worker = Node::start("worker")?;
         worker.join(&manager.worker_token()?, &manager.remote())?;
         let id = node_id(&worker.engine)?;
-        is_ready(&manager, &id)?;
+        manager.engine.sees_ready(&id)?;
         let root = worker
             .data_root()
             .join("swarm/certificates/swarm-root-ca.crt");
@@ -124,7 +116,7 @@ fn a_worker_that_missed_rotations_returns_unless_the_root_was_compromised() -> R
         let second = rotate(&manager, &[])?;
         ensure!(first != second && held()? != second, "no other root");
         worker.up()?;
-        is_ready(&manager, &id)?;
+        manager.engine.sees_ready(&id)?;
         ensure!(serial(&worker)? != old, "{old}");
         ensure!(node_id(&worker.engine)? == id, "another node");
         eventually("it trusts the present root", SOON, || {

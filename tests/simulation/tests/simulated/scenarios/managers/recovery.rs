@@ -10,7 +10,7 @@ use waxseal_simulation::{Node, simulate};
 use waxseal_tests::{
     eventually,
     fault::{Effect, Op, Rule},
-    long_run, next_write, settled,
+    interruption_delays, next_write, settled,
 };
 
 use crate::scenarios::{
@@ -18,23 +18,8 @@ use crate::scenarios::{
     support::{FAILOVER, Managers, SOON, api_error},
 };
 
-/// Delays between the request and the interruption.
-const MOMENTS_MS: [u64; 3] = [30, 250, 600];
-const LONG_MOMENTS: u64 = 24;
-const LONG_STEP_MS: u64 = 45;
 /// Duration of each disk sync, which leaves a window for the interruption.
 const SYNC: Duration = Duration::from_millis(60);
-
-fn moments() -> Vec<Duration> {
-    let millis: Vec<u64> = if long_run() {
-        (0..LONG_MOMENTS)
-            .map(|number| number * LONG_STEP_MS)
-            .collect()
-    } else {
-        MOMENTS_MS.to_vec()
-    };
-    millis.into_iter().map(Duration::from_millis).collect()
-}
 
 /// Runs a command, and kills the daemon after `moment`. Returns true if the command succeeded.
 fn cut_short(node: &mut Node, words: &[&str], moment: Duration) -> Result<bool> {
@@ -66,7 +51,7 @@ fn a_forced_new_cluster_that_is_cut_short_is_one_or_none() -> Result<()> {
         let Ok([mut one, mut two]) = <[Node; 2]>::try_from(nodes) else {
             anyhow::bail!("not two");
         };
-        for (round, moment) in moments().into_iter().enumerate() {
+        for (round, moment) in interruption_delays().into_iter().enumerate() {
             let name = format!("kept{round}");
             next_write(&one.engine, &name, SOON)?;
             two.kill();

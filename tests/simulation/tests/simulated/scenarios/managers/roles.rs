@@ -10,28 +10,6 @@ use crate::scenarios::support::{FAILOVER, Managers, SOON, start_load};
 
 const ROUNDS: usize = 2;
 const LONG_ROUNDS: usize = 30;
-/// Timeout for a role change. A node that has the maximum number of certificates must wait a minute
-/// for the older ones to be superseded, and then retry.
-const CHANGE: Duration = Duration::from_secs(150);
-
-/// Waits until the node list shows this reachability (`""` for a worker) and the node itself
-/// agrees.
-fn becomes(asked: &Node, node: &Node, reachability: &str) -> Result<()> {
-    let id = node_id(&node.engine)?;
-    eventually(format!("{id} becomes {reachability:?}"), CHANGE, || {
-        let all = standings(&asked.engine)?;
-        let is = all
-            .iter()
-            .any(|one| one.id == id && one.reachability == reachability);
-        ensure!(is, "{all:?}");
-        let info = node.engine.get("/info")?;
-        let controls = info["Swarm"]["ControlAvailable"]
-            .as_bool()
-            .unwrap_or_default();
-        ensure!(controls != reachability.is_empty(), "{}", info["Swarm"]);
-        Ok(())
-    })
-}
 
 #[test]
 #[ignore = "slow; run tests/run"]
@@ -43,13 +21,17 @@ fn the_leader_is_demoted_and_a_dead_manager_removed() -> Result<()> {
         let id = node_id(&group.nodes[leader].engine)?;
         let asked = (leader + 1) % 3;
         group.nodes[asked].cli.ok(&["node", "demote", &id])?;
-        becomes(&group.nodes[asked], &group.nodes[leader], "")?;
+        group.nodes[asked]
+            .engine
+            .sees_role(&group.nodes[leader].engine, "")?;
         // The node's record may change between the CLI's two calls, because its certificate is
         // being renewed.
         eventually("it is promoted again", SOON, || {
             group.nodes[asked].cli.ok(&["node", "promote", &id])
         })?;
-        becomes(&group.nodes[asked], &group.nodes[leader], "reachable")?;
+        group.nodes[asked]
+            .engine
+            .sees_role(&group.nodes[leader].engine, "reachable")?;
         group.settled()?;
         // 2. While one manager is dead, a live one can't be demoted, but the dead one can.
         let dead = group.followers()?[0];
@@ -118,7 +100,7 @@ fn roles_change_in_a_loop_under_load_with_kills() -> Result<()> {
                 sleep(Duration::from_millis(50 * (round as u64 % 5)));
                 group.nodes[dies].kill();
                 let place = if verb == "promote" { "reachable" } else { "" };
-                becomes(&group.nodes[asked], &node, place)?;
+                group.nodes[asked].engine.sees_role(&node.engine, place)?;
                 group.nodes[dies].up()?;
                 next_write(&group.nodes[dies].engine, &format!("{verb}{round}"), SOON)?;
             }
