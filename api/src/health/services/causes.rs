@@ -178,16 +178,16 @@ fn repair(state: &State, task: &Task, name: &str) -> String {
             let is_rejected = has_container && status.state() == TaskState::Rejected;
             step(true, "correct the cause of that error");
             step(
+                is_rejected && has_bind_mount,
+                "if a bind mount's source is missing, create it on that node, or correct the mount",
+            );
+            step(
                 is_rejected,
                 &format!(
                     "if the image is missing, check its name and tag, and run docker service \
                      update --image IMAGE {name} (for a private image, run docker login first, and \
                      add --with-registry-auth)"
                 ),
-            );
-            step(
-                is_rejected && has_bind_mount,
-                "if a bind mount's source is missing, create it on that node, or correct the mount",
             );
         }
     }
