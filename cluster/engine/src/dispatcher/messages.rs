@@ -32,6 +32,8 @@ pub(crate) const REPEAT_LABEL: &str = "waxseal.gate";
 /// How long this host's manager gets to release the gossip port once the cluster knows about the
 /// engine. If the port is still in use after that, the engine itself may be using it.
 const PORT_TIMEOUT: Duration = Duration::from_secs(10);
+/// How often to check whether the port has been released.
+const PORT_INTERVAL: Duration = Duration::from_millis(50);
 /// How often to check whether the engine can listen on its gossip address yet.
 const ADDRESS_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -138,7 +140,7 @@ impl SessionMessages {
         let must_wait =
             self.certified == CertificateOrigin::Here && !is_late && listen.is_some_and(is_busy);
         if must_wait {
-            self.wake_at = Some(now + ADDRESS_INTERVAL);
+            self.wake_at = Some(now + PORT_INTERVAL);
         }
         must_wait
     }

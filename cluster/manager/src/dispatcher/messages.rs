@@ -21,9 +21,9 @@ use tokio::{
 use tonic::Status;
 use waxseal_ca::PublicKeyDigest;
 use waxseal_cluster::{
-    issuer_rules,
+    RELEASE_0_5_LEVEL, issuer_rules,
     objects::{Node, TrustLink},
-    runs_containers,
+    reported_feature_level, runs_containers,
     trust::{floor, history},
 };
 use waxseal_wire::swarmkit::{Peer, SessionMessage, WeightedPeer};
@@ -161,7 +161,7 @@ async fn send_session(
     sender: &ToNode<SessionMessage>,
     turn: &mut Option<Turn>,
 ) -> ControlFlow<()> {
-    if is_engine_on_manager_host(core, session) {
+    if needs_port_pause(core, session) {
         tokio::time::sleep(PORT_PAUSE).await;
     }
     let mut last_message = LastMessage::nothing(session.is_new_process);
@@ -204,10 +204,12 @@ async fn send_session(
     ControlFlow::Continue(())
 }
 
-/// Returns true if the node is a Docker Engine on the same host as a manager.
-fn is_engine_on_manager_host(core: &Core, session: &Session) -> bool {
+/// Returns true if the node is a Docker Engine on the same host as a manager. A current gate checks
+/// the port itself, and waits only if it's in use.
+fn needs_port_pause(core: &Core, session: &Session) -> bool {
     let is_engine = core.read(|state| {
         let node = state.node(&session.node_id);
+        let node = node.filter(|node| reported_feature_level(node) < Some(RELEASE_0_5_LEVEL));
         node.is_some_and(|node| node.description.is_some() && runs_containers(node))
     });
     let mut managers = core.leader_client.managers().into_iter();
