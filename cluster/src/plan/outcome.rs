@@ -127,7 +127,8 @@ pub(super) fn has_failed(task: &Task) -> bool {
 }
 
 /// Returns how long a task must run to show that its replica has recovered from failures, given the
-/// longest time that a failed task ran. Being the first to pass a health check is proof enough.
+/// longest time that a failed task ran. If the failed tasks never passed their health check, passing
+/// it once is enough.
 pub(super) fn recovery_time(longest_run: Duration, has_health_check: bool) -> Duration {
     if longest_run.is_zero() && has_health_check {
         Duration::NANOSECOND

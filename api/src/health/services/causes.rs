@@ -91,7 +91,7 @@ pub(super) fn explain<'a>(
                 _ if was_interrupted(task) => "was stopped from outside, such as by a reboot",
                 GaveUp(_) => {
                     action +=
-                        &format!("; its restart policy allows no more attempts, so {restart}");
+                        &format!("; the service has reached its restart policy's limit, so {restart}");
                     "failed"
                 }
                 Restarting(_) | Unstable(_) => "is running again, but it keeps failing",
@@ -144,7 +144,7 @@ fn repair(state: &State, task: &Task, name: &str) -> String {
         Outcome::Completed => {
             step(
                 is_unexplained,
-                "if the service or its image has a health check, find out whether that fails, \
+                "if the service or its image has a health check, find out whether it fails, \
                  because this task's engine doesn't report it",
             );
             step(

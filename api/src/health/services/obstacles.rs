@@ -60,7 +60,7 @@ pub(super) fn explain(
         Obstacle::Constraints => constraints(state, service),
         Obstacle::Predecessor => (
             format!(
-                "{status}; the task that it replaces keeps running, because the order is start-first"
+                "{status}; the old task keeps running, because the update order is start-first"
             ),
             or_add_node(&format!(
                 "if you can accept a short interruption, run docker service update --update-order \
@@ -91,7 +91,7 @@ pub(super) fn explain(
         }
         Obstacle::Unsupported => quoted("correct the cause of that error"),
         Obstacle::Queued => {
-            quoted("check whether another job's task is stuck, because this job needs its place")
+            quoted("check whether another job's task is stuck, because this job is waiting for it")
         }
         Obstacle::Transition => (
             status.to_owned(),

@@ -4,7 +4,7 @@ use time::OffsetDateTime;
 use waxseal_engine::HealthLog;
 
 /// The number of checks in a row that have passed. The count is kept between inspections, because
-/// a check can need more retries than the engine keeps results.
+/// `retries` can exceed the number of results that the engine keeps.
 pub(super) struct PassedChecks {
     /// Only checks that start after this time are still to be counted.
     after: OffsetDateTime,

@@ -21,7 +21,7 @@ use crate::{
     plan::{Place, build_task, task::created_at},
 };
 
-/// What keeps a task from the node that comes closest to running it.
+/// The reason that a task can't be scheduled on the node that best meets its requirements.
 #[derive(Clone, Copy, Debug)]
 pub enum Obstacle<'a> {
     /// No node satisfies the task's constraints.

@@ -378,7 +378,7 @@ fn stable_at(state: &State, running: &Task, crashes: &[&Task]) -> Option<OffsetD
     // With `start-first`, a task isn't to blame for the failures of its replacements.
     let last = (crashes.first()).filter(|task| created_at(task) <= created_at(running))?;
     let last = Some(run_time(last)).filter(|run| *run < MAX_LOOP_PERIOD)?;
-    // The oldest crash ended a time in which the replica worked.
+    // Skip the oldest crash, because its run time includes the period when the replica worked.
     let runs = crashes.split_last()?.1.iter().map(|task| run_time(task));
     let longest = runs
         .filter(|run| *run < SLOW_LOOP_PERIOD)
