@@ -81,6 +81,8 @@ pub(crate) struct GateContext {
     pub(crate) forced_move: Mutex<Option<EngineAddresses>>,
     /// The join in progress.
     pub(crate) joining: Mutex<Option<OpenJoin>>,
+    /// True from the request to join until its response, or until the engine opens its session.
+    pub(crate) awaits_new_member: AtomicBool,
     /// Set while the engine is being handed to a stock swarm.
     pub(crate) release: Mutex<Option<Arc<Release>>>,
     /// Prevents an adoption from finishing while the gate decides whether to expect the engine.
@@ -213,6 +215,7 @@ impl GateContext {
             engine_started_at: Mutex::new(None),
             forced_move: Mutex::default(),
             joining: Mutex::default(),
+            awaits_new_member: AtomicBool::new(false),
             release: Mutex::default(),
             adoption: Mutex::new(()),
             is_listening: AtomicBool::new(false),

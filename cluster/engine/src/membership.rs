@@ -3,7 +3,7 @@
 use std::{
     net::{IpAddr, SocketAddr},
     path::Path,
-    sync::Arc,
+    sync::{Arc, atomic::Ordering},
     time::Duration,
 };
 
@@ -291,7 +291,9 @@ async fn join(
         join_token: &text,
         availability: "active",
     };
+    context.awaits_new_member.store(true, Ordering::Relaxed);
     let joined = docker.join(&join).await;
+    context.awaits_new_member.store(false, Ordering::Relaxed);
     if joined.is_ok() {
         context.joining.lock().take();
         tracing::info!("this host's Docker Engine is now running this node's containers");

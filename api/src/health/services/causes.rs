@@ -90,8 +90,9 @@ pub(super) fn explain<'a>(
             let event = match cause {
                 _ if was_interrupted(task) => "was stopped from outside, such as by a reboot",
                 GaveUp(_) => {
-                    action +=
-                        &format!("; the service has reached its restart policy's limit, so {restart}");
+                    action += &format!(
+                        "; the service has reached its restart policy's limit, so {restart}"
+                    );
                     "failed"
                 }
                 Restarting(_) | Unstable(_) => "is running again, but it keeps failing",

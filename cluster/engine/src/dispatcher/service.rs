@@ -92,7 +92,8 @@ impl Dispatcher {
         request: SessionRequest,
         certified: CertificateOrigin,
     ) -> Result<Arc<Session>, Status> {
-        let session = Arc::new(Session::new(certified, request)?);
+        let is_new_member = self.0.awaits_new_member.swap(false, Ordering::Relaxed);
+        let session = Arc::new(Session::new(certified, request, is_new_member)?);
         // A new engine process has no keys, so it starts with the newest set.
         if session.is_first {
             *self.0.keys_given.lock() = None;
@@ -215,7 +216,7 @@ async fn send_session_messages(
     session: &Session,
     sender: &mpsc::Sender<Result<SessionMessage, Status>>,
 ) {
-    if session.is_first {
+    if session.is_first && !session.is_new_member {
         sleep(FIRST_MESSAGE_DELAY).await;
     }
     let mut cluster = context.cluster.subscribe();
