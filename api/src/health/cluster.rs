@@ -28,6 +28,8 @@ use crate::{
 
 /// A nightly backup is overdue after this long.
 const MAX_BACKUP_AGE: Duration = Duration::hours(26);
+/// A client fetches a new unlock key right after the request that created it.
+const KEY_FETCH_TIME: Duration = Duration::seconds(2);
 
 pub(super) fn check(inputs: &Inputs, state: &State, findings: &mut Vec<Finding>) {
     let Some(cluster) = state.cluster() else {
@@ -78,7 +80,8 @@ pub(super) fn check(inputs: &Inputs, state: &State, findings: &mut Vec<Finding>)
     if state.is_unlock_key_undelivered() {
         let text = "no client has received the current unlock key, so you may be unable to unlock \
                     a manager after a restart";
-        findings.push(finding(Code::UnlockKeyUndelivered, text));
+        let found = finding(Code::UnlockKeyUndelivered, text);
+        findings.push(inputs.unless_overdue(cluster.meta().updated_at, KEY_FETCH_TIME, found));
     }
     if let Some(reports) = &inputs.reports {
         let report = Report::new(state, &reports.identities, inputs.now);

@@ -12,7 +12,7 @@ use waxseal_api_types::{
 };
 use waxseal_cluster::{
     State, date_time, is_final,
-    objects::Availability,
+    objects::{Availability, NodeRole},
     plan::is_engine_joining,
     trust::{
         change_policy,
@@ -79,6 +79,9 @@ pub(super) fn in_context(inputs: &Inputs, state: &State, finding: Finding) -> Fi
         {
             let finding = finding.severity(Severity::Warning);
             inputs.unless_overdue(node.meta().updated_at, WORK_TIME, finding)
+        }
+        Code::ManagerWouldStayLocked if node.spec().desired_role() == NodeRole::Worker => {
+            step(node.meta().updated_at, finding)
         }
         // A running manager picks up a new key, and enrolls, on its own.
         Code::UnlockKeyOutdated | Code::PeerUnlockUnavailable | Code::ManagerWouldStayLocked
