@@ -195,6 +195,15 @@ impl Cluster {
                 .extend(self.names(|member| !member.is_healthy()));
         }
         if let Step::Skew(_, seconds) = step {
+            // A leader whose clock jumps past the deadline finishes without the remaining nodes.
+            if seconds > 0
+                && self
+                    .recent_steps
+                    .contains(&Step::Rotate(Key::CompromisedNodeCa))
+            {
+                self.cut_off
+                    .extend(self.names(|member| member.vote == Vote::None));
+            }
             self.clock_set_at = Some(Instant::now());
             let days = -time::Duration::seconds(seconds).whole_days();
             self.set_back_days = self.set_back_days.max(days.try_into().unwrap_or(0));
