@@ -10,6 +10,8 @@ use crate::scenarios::support::Managers;
 
 /// Until it has finished, replacing leaked keys is a security risk.
 const DURING_A_COMPROMISE: &[&str] = &["key_rotation_unfinished", "node_ca_compromised"];
+/// A manager reports itself as not ready until it serves requests, because scripts wait for that.
+const ON_A_NEW_MANAGER: &[&str] = &["node_starting"];
 
 fn start() -> Result<(Managers, Node)> {
     let managers = Managers::start(3, &["--autolock"])?;
@@ -64,7 +66,12 @@ fn joins_and_role_changes_raise_no_alarm() -> Result<()> {
             "node renew m1",
             "node demote worker",
         ] {
-            stays_quiet(&watched, &[], || {
+            let expected = if line.contains("promote") {
+                ON_A_NEW_MANAGER
+            } else {
+                &[]
+            };
+            stays_quiet(&watched, expected, || {
                 first.cli.ok_line(line)?;
                 std::thread::sleep(std::time::Duration::from_secs(15));
                 Ok(())
