@@ -415,11 +415,12 @@ fn no_session_is_resumed() {
         let mut eager = (*unverifying_client(&worker)).clone();
         eager.resumption = rustls::client::Resumption::in_memory_sessions(8);
         let ours = client_tls(&worker, options).unwrap();
-        for (client, kind) in [
+        for (client, first) in [
             (Arc::new(eager), HandshakeKind::FullWithHelloRetryRequest),
             (ours, HandshakeKind::Full),
         ] {
-            for _ in 0..2 {
+            // The second time, the client remembers the server's group.
+            for kind in [first, HandshakeKind::Full] {
                 let outcome = handshake(&client, &server, MANAGER_SERVER_NAME);
                 assert_eq!(outcome.kind, Some(kind));
                 assert_eq!(outcome.peer.unwrap().node_id, "w");
