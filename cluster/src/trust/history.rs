@@ -272,7 +272,7 @@ pub(crate) fn after_change(old: &Cluster, new: &Cluster) -> Option<TrustHistory>
         history.key.clear();
     }
     if has_floor && history.floor == 0 {
-        // Older links don't say what they changed, so any of them may have withdrawn trust.
+        // Older links don't record their changes, so assume that the last link withdrew trust.
         history.floor = history.links.last().map_or(0, |link| link.number);
     }
     // The key leaked along with the CA's key, so nodes must stop trusting it before they renew.

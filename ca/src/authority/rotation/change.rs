@@ -83,8 +83,8 @@ impl RequestedCa {
         })
     }
 
-    /// Treats a missing key as one that the operator will provide later. Use this only to preview
-    /// a change.
+    /// Assumes that the operator will provide the missing key later. Use this only to preview a
+    /// change.
     pub fn assume_key(mut self) -> RequestedCa {
         self.assumes_key = true;
         self

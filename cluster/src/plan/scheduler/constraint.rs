@@ -105,7 +105,7 @@ impl Constraint {
         &self.key
     }
 
-    /// Returns a node's value for the key, or `None` if the key isn't one that nodes have.
+    /// Returns a node's value for this constraint's key, or `None` if the key is unknown.
     pub fn value_on<'n>(&self, node: &'n Node) -> Option<&'n str> {
         let description = node.description();
         let lower = self.key.to_ascii_lowercase();

@@ -64,8 +64,8 @@ struct Trial<'a> {
     /// Tasks that have the version or are about to receive it, including tasks that are restarting
     /// or have exited.
     trying: Vec<&'a Task>,
-    /// Like `trying`, but for replicas that keep failing or have no node. A surviving replica
-    /// passes the trial, but the trial doesn't wait for these replicas.
+    /// The tasks that have the version but keep failing or have no node. The trial doesn't wait
+    /// for these tasks, but it passes if one of them survives.
     stalled: Vec<&'a Task>,
     /// The tasks that get the version now, in order to try it.
     chosen: Vec<&'a Task>,
