@@ -164,7 +164,8 @@ fn paused_update(state: &State, service: &Service, has_all_tasks: bool) -> Optio
         let resume = format!("docker service update {word}");
         if has_all_tasks && is_fully_updated(state, service) {
             return found.severity(Severity::Notice).fix(format!(
-                "all of its tasks are updated and running; to end the update, run {resume}"
+                "all of its tasks are updated and running; if the service works, end the update \
+                 with {resume}, after which you can't roll it back"
             ));
         }
         // Undoing a rollback would restore the settings that failed in the first place. If a secret
