@@ -9,6 +9,7 @@ use waxseal_cluster::{
     State as ClusterState,
     objects::{DismissExposure, Node, NodeRole, NodeState, RetireKeys, command::Op},
     trust::{
+        ca_change::is_signer_leaked,
         keys::{self, CREDENTIALS, Credential, Progress},
         unlock_key::name_or_id,
     },
@@ -100,6 +101,7 @@ fn describe(state: &ClusterState, compromised: bool) -> ClusterKeys {
         keys: CREDENTIALS.iter().filter_map(key).collect(),
         continues: plan.continues,
         compromised: plan.compromised,
+        node_ca_compromised: state.cluster().is_some_and(|it| is_signer_leaked(it)),
         blocker: blocker.map(|refusal| refusal.to_string()),
         exposure: describe_exposure(state),
         outdated_backup: keys::outdated_backup(state).map(|backup| backup.to_string()),

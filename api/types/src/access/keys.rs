@@ -13,6 +13,9 @@ pub struct ClusterKeys {
     pub continues: bool,
     /// True if that rotation treats the keys as leaked.
     pub compromised: bool,
+    /// True if the CA for nodes is marked as compromised. Even a routine rotation then applies the
+    /// deadline to offline nodes.
+    pub node_ca_compromised: bool,
     /// Why a rotation request would be rejected.
     pub blocker: Option<String>,
     /// Describes the keys that a revoked or forcibly removed manager had, while they are in use.

@@ -135,7 +135,7 @@ fn preview(status: &ClusterKeys) -> Vec<String> {
         };
         add(true, action);
     }
-    let offline = if status.compromised {
+    let offline = if status.compromised || status.node_ca_compromised {
         "cut off these nodes unless they reconnect within 10 minutes"
     } else {
         "wait for these offline nodes"

@@ -216,6 +216,11 @@ fn a_canceled_rotation_leaves_a_finding_about_the_leaked_key() -> Result<()> {
         manager.cli.ok_line("ca rotate --abort")?;
         let doctor = Doctor::on(&manager);
         let found = doctor.finds(Code::NodeCaCompromised, Warning, "cluster", "ca rotate")?;
+        eventually("the preview mentions the deadline", LONG, || {
+            let preview = manager.cli.ok_line("swarm rotate-keys --dry-run")?;
+            ensure!(preview.contains("cut off these nodes unless"), "{preview}");
+            Ok(())
+        })?;
         run_past_deadline(&manager, "ca rotate")?;
         found.clears()
     })
