@@ -156,9 +156,11 @@ fn a_safe_rollout_on_a_stock_engine_reads_the_health_check_from_the_registry() -
         engine.join(&manager.worker_token()?, &manager.remote())?;
         let registry = Registry::start(scene.address(), scene.dir())?;
         registry.set_password("first");
-        let probe = "busybox grep -q good /run/secrets/key || busybox mkdir /probed";
+        // A few slow checks take the same time on a busy machine, but many quick ones don't.
+        let probe = "busybox grep -q good /run/secrets/key || busybox mkdir /probed || \
+                     { busybox sleep 5; exit 1; }";
         registry.push_with_health_check(serde_json::json!({
-            "Test": ["CMD", "sh", "-c", probe], "Interval": 200_000_000, "Retries": 75,
+            "Test": ["CMD", "sh", "-c", probe], "Interval": 200_000_000, "Retries": 3,
         }))?;
         let config = registry.client_config(&scene.dir().join("client"), "first")?;
         let (docker, cli) = (&manager.docker, &manager.cli);
