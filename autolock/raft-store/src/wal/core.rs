@@ -101,6 +101,16 @@ pub(crate) struct State {
     pub(crate) closed: bool,
 }
 
+impl State {
+    /// Returns a commit record to write if the commit index has changed. It can wait for the next
+    /// write, because the leader rediscovers the commit index if the record is lost.
+    fn take_commit_record(&mut self) -> Option<EmptyRecord> {
+        let committed = self.committed.filter(|_| self.committed_unwritten)?;
+        self.committed_unwritten = false;
+        Some(EmptyRecord(RecordKind::Committed, committed))
+    }
+}
+
 #[derive(Debug)]
 pub(crate) struct Core {
     pub(crate) dir: PathBuf,
@@ -183,8 +193,12 @@ impl Core {
         if has_new {
             self.save_leaders(&state)?;
         }
-        self.write_committed(&mut state)?;
-        self.append_records(&mut state, entries, done)?;
+        // If the commit record were queued first, the entries could have to wait for its sync.
+        let committed = state.take_commit_record();
+        let mut records = Vec::<&dyn NewRecord>::with_capacity(entries.len() + 1);
+        records.extend(committed.iter().map(|record| record as &dyn NewRecord));
+        records.extend(entries.iter().map(|entry| entry as &dyn NewRecord));
+        self.append_records(&mut state, &records, done)?;
         state
             .cache
             .shrink(self.limits.cache_bytes, self.progress.synced());
@@ -204,7 +218,7 @@ impl Core {
         }
         self.append_records(
             &mut state,
-            &[EmptyRecord(RecordKind::Truncate, log_id)],
+            &[&EmptyRecord(RecordKind::Truncate, log_id)],
             Some(done),
         )
     }
@@ -510,25 +524,18 @@ impl Core {
             .collect()
     }
 
-    /// Writes a commit record if the commit index has changed. This can wait for the next write
-    /// because the leader rediscovers the commit index if the record is lost.
     fn write_committed(&self, state: &mut State) -> Result<(), StoreError> {
-        let Some(committed) = state.committed.filter(|_| state.committed_unwritten) else {
-            return Ok(());
-        };
-        state.committed_unwritten = false;
-        self.append_records(
-            state,
-            &[EmptyRecord(RecordKind::Committed, committed)],
-            None,
-        )
+        match state.take_commit_record() {
+            Some(record) => self.append_records(state, &[&record], None),
+            None => Ok(()),
+        }
     }
 
     /// Seals and queues records, starting new segments as needed.
     fn append_records(
         &self,
         state: &mut State,
-        records: &[impl NewRecord],
+        records: &[&dyn NewRecord],
         done: Option<Done>,
     ) -> Result<(), StoreError> {
         self.seal_and_queue(state, records, done).inspect_err(|_| {
@@ -540,7 +547,7 @@ impl Core {
     fn seal_and_queue(
         &self,
         state: &mut State,
-        records: &[impl NewRecord],
+        records: &[&dyn NewRecord],
         mut done: Option<Done>,
     ) -> Result<(), StoreError> {
         let mut rest = records;
@@ -564,7 +571,7 @@ impl Core {
     fn write(
         &self,
         state: &mut State,
-        records: &[impl NewRecord],
+        records: &[&dyn NewRecord],
         len: usize,
         done: Option<Done>,
     ) -> Result<(), StoreError> {
@@ -574,7 +581,7 @@ impl Core {
         let mut starts = Vec::with_capacity(records.len());
         for record in records {
             starts.push(bytes.len() as u32);
-            let place = seal_record(&mut state.tail, record, &mut bytes)?;
+            let place = seal_record(&mut state.tail, *record, &mut bytes)?;
             if place.header.kind.is_entry() {
                 state.index.push(place);
             }
@@ -672,7 +679,7 @@ pub(crate) fn new_segment(
 }
 
 /// Returns how many of the leading `records` fit in `room` bytes, and their total size.
-fn fitting(records: &[impl NewRecord], room: usize) -> (usize, usize) {
+fn fitting(records: &[&dyn NewRecord], room: usize) -> (usize, usize) {
     let mut taken = 0;
     for (count, record) in records.iter().enumerate() {
         let with_this = taken + record_disk_len(record.encoded_len());
@@ -687,7 +694,7 @@ fn fitting(records: &[impl NewRecord], room: usize) -> (usize, usize) {
 /// Encodes a record into `out`, seals it in place, and advances the tail.
 fn seal_record(
     tail: &mut Tail,
-    record: &impl NewRecord,
+    record: &dyn NewRecord,
     out: &mut Vec<u8>,
 ) -> Result<EntryLocation, StoreError> {
     let segment = tail.segment.clone();

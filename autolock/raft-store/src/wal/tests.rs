@@ -177,6 +177,29 @@ fn waiting_appends_share_a_sync() {
     assert_eq!(bodies(&core, 0..1_000, None).len(), 100);
 }
 
+#[test]
+fn a_commit_record_never_needs_its_own_sync() {
+    let dir = tempfile::tempdir().unwrap();
+    let disk = Arc::new(SlowDisk::default());
+    let core = open_core(StoreOptions {
+        disk,
+        ..options(dir.path())
+    })
+    .unwrap();
+    let (sender, receiver) = mpsc::channel();
+    for index in 1..=20 {
+        let sender = sender.clone();
+        let done = Box::new(move |_| sender.send(()).unwrap());
+        // Sealing a large entry gives the writer time to start on anything that was queued earlier.
+        let entry = Bytes::new(index, 100_000);
+        let log_id = entry.log_id();
+        core.append(&[entry], Some(done)).unwrap();
+        receiver.recv().unwrap();
+        core.save_committed(Some(log_id));
+    }
+    assert_eq!(core.progress.syncs.count(), 20);
+}
+
 /// A record doesn't prove that an earlier record from the same write was synced.
 #[test]
 fn records_of_one_write_have_the_same_synced_offset() {
