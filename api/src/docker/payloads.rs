@@ -253,7 +253,9 @@ async fn list<P: Payload>(
     let payloads = api
         .read(move |state| {
             let shown = P::all(state).filter(|payload| {
-                scope.sees(state, &***payload) && passes(&payload.view(), &filters)
+                // A view reads parts of the object that are rarely in the CPU cache.
+                scope.sees(state, &***payload)
+                    && (filters.is_empty() || passes(&payload.view(), &filters))
             });
             shown.cloned().collect::<Vec<_>>()
         })

@@ -68,25 +68,34 @@ impl From<Time> for DateTime {
     }
 }
 
-impl fmt::Display for Time {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+impl Time {
+    /// Calls `write` with the time as text.
+    fn with_text<R>(self, write: impl FnOnce(&str) -> R) -> R {
         let Some(time) = self.0 else {
-            return f.write_str("0001-01-01T00:00:00Z");
+            return write("0001-01-01T00:00:00Z");
         };
         let time = time.to_offset(time::UtcOffset::UTC);
+        let (year, month, day) = time.to_calendar_date();
         let (hour, minute, second, nanos) = time.to_hms_nano();
-        let mut text = *b"0000-00-00T00:00:00.000000000";
+        let mut text = *b"0000-00-00T00:00:00.000000000Z";
         // With format macros, this took 10% of the time to list 10,000 objects.
-        write_digits(&mut text[..4], time.year().unsigned_abs());
-        write_digits(&mut text[5..7], u8::from(time.month()).into());
-        write_digits(&mut text[8..10], time.day().into());
+        write_digits(&mut text[..4], year.unsigned_abs());
+        write_digits(&mut text[5..7], u8::from(month).into());
+        write_digits(&mut text[8..10], day.into());
         write_digits(&mut text[11..13], hour.into());
         write_digits(&mut text[14..16], minute.into());
         write_digits(&mut text[17..19], second.into());
-        write_digits(&mut text[20..], nanos);
-        let text = str::from_utf8(&text).map_err(|_| fmt::Error)?;
-        f.write_str(text.trim_end_matches('0').trim_end_matches('.'))?;
-        f.write_str("Z")
+        write_digits(&mut text[20..29], nanos);
+        let last_digit = text[20..29].iter().rposition(|digit| *digit != b'0');
+        let end = last_digit.map_or(19, |index| 21 + index);
+        text[end] = b'Z';
+        write(str::from_utf8(&text[..=end]).expect("the text is ASCII"))
+    }
+}
+
+impl fmt::Display for Time {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.with_text(|text| f.write_str(text))
     }
 }
 
@@ -100,7 +109,7 @@ fn write_digits(digits: &mut [u8], mut number: u32) {
 
 impl Serialize for Time {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.collect_str(self)
+        self.with_text(|text| serializer.serialize_str(text))
     }
 }
 

@@ -85,11 +85,18 @@ impl AsyncRead for UnixReader {
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
+        let room = buffer.remaining();
         loop {
             let mut ready = ready!(self.socket.poll_read_ready(cx))?;
             match ready.try_io(|socket| receive(socket.get_ref(), buffer)) {
                 Ok(Err(error)) if error.kind() == io::ErrorKind::Interrupted => {}
-                Ok(result) => return Poll::Ready(result),
+                Ok(result) => {
+                    // A short read empties the socket, so don't make another call to find that out.
+                    if (1..room).contains(&(room - buffer.remaining())) {
+                        ready.clear_ready();
+                    }
+                    return Poll::Ready(result);
+                }
                 // There was nothing to read.
                 Err(_) => {}
             }
