@@ -1,5 +1,7 @@
 //! Forwards requests that only the engine handles.
 
+use std::{os::unix::net::UnixStream, sync::Arc};
+
 use axum::{body::Body, response::Response};
 use http::{Request, StatusCode, Version, header};
 use hyper::{body::Body as _, upgrade::OnUpgrade};
@@ -8,7 +10,7 @@ use tracing::debug;
 
 use super::{
     CombinedApi,
-    client::{Connection, IfDown},
+    client::{Connection, IfDown, upgraded},
 };
 use crate::http::{
     error::ApiError,
@@ -32,7 +34,8 @@ impl CombinedApi {
         if response.status() == StatusCode::SWITCHING_PROTOCOLS {
             if let (Some(client), Some(after_upgrade)) = (client, after_upgrade) {
                 let engine = hyper::upgrade::on(&mut response);
-                after_upgrade.set(copy_both(client, engine, connection));
+                let socket = after_upgrade.socket.clone();
+                after_upgrade.set(copy_both(client, socket, engine, connection));
             }
             return Ok(response);
         }
@@ -52,11 +55,15 @@ impl CombinedApi {
 }
 
 /// Connects the client to the engine once both connections are upgraded.
-async fn copy_both(client: OnUpgrade, engine: OnUpgrade, _connection: Connection) {
+async fn copy_both(
+    client: OnUpgrade,
+    socket: Option<Arc<UnixStream>>,
+    engine: OnUpgrade,
+    _connection: Connection,
+) {
     let copied = async {
         let client = client.await.map_err(std::io::Error::other)?;
-        let engine = engine.await.map_err(std::io::Error::other)?;
-        tunnel(TokioIo::new(client), TokioIo::new(engine)).await
+        tunnel(TokioIo::new(client), socket, upgraded(engine).await?).await
     };
     if let Err(error) = copied.await {
         debug!(%error, "a connection to the Docker Engine closed unexpectedly");

@@ -11,10 +11,10 @@ use std::{
 
 use axum::body::Body;
 use http::{HeaderValue, Request, Response, Version, header};
-use hyper::{body::Body as _, client::conn::http1};
+use hyper::{body::Body as _, client::conn::http1, upgrade::OnUpgrade};
 use hyper_util::rt::TokioIo;
 use tokio::{
-    io::{AsyncWriteExt, copy, join, sink},
+    io::{AsyncWriteExt, Join, copy, join, sink},
     net::UnixStream,
     time::Instant,
 };
@@ -26,7 +26,13 @@ use self::{
     idle::IdleSockets,
     stream::EngineWriter,
 };
-use crate::http::{error::ApiError, socket::unix};
+use crate::http::{
+    error::ApiError,
+    socket::{
+        tunnel::EngineEnd,
+        unix::{self, UnixReader},
+    },
+};
 
 /// How long to wait for a starting engine to open its socket. Once open, it queues requests.
 const START_TIMEOUT: Duration = Duration::from_secs(5);
@@ -214,4 +220,18 @@ impl EngineClient {
             cause: cause.to_string(),
         }
     }
+}
+
+/// Takes over the connection of a response to [`EngineClient::send`] that switched protocols.
+pub(super) async fn upgraded(upgrade: OnUpgrade) -> io::Result<EngineEnd> {
+    let connection = upgrade.await.map_err(io::Error::other)?;
+    let parts = connection
+        .downcast::<TokioIo<Join<UnixReader, EngineWriter>>>()
+        .map_err(|_| io::Error::other("the upgraded connection doesn't lead to the engine"))?;
+    let (reader, writer) = parts.io.into_inner().into_inner();
+    Ok(EngineEnd {
+        received: parts.read_buf,
+        reader,
+        writer: writer.socket,
+    })
 }

@@ -37,7 +37,7 @@ use crate::{
         socket::{
             raw_response::{self, RawHandoffReceiver, Traffic},
             splice,
-            tunnel::tunnel,
+            tunnel::{EngineEnd, tunnel},
             unix,
             upgrade::AfterUpgrade,
         },
@@ -165,7 +165,7 @@ impl ConnectionServer {
             let served = http2::serve(join(reader, writer), service, self.api.stopped());
             return Box::pin(served).await;
         }
-        let after_upgrade = AfterUpgrade::default();
+        let after_upgrade = AfterUpgrade::new(socket.clone());
         let escaped = EscapedFlag::default();
         let stream = join(EscapedLine::new(reader, escaped.clone()), writer);
         let (raw_response, mut raw_responses) = raw_response::channel();
@@ -228,12 +228,17 @@ async fn pass_raw(
     socket: Option<Arc<StdUnixStream>>,
     gone: impl Future<Output = ()>,
 ) -> io::Result<()> {
+    let source = source.into_std()?;
     match (traffic, socket) {
-        (Traffic::Download, Some(socket)) => tokio::select! {
-            passed = splice::pass(source.into_std()?, socket) => passed,
-            () = gone => Ok(()),
-        },
-        _ => with_last_bytes(tunnel(client, source), gone)
+        (Traffic::Download, Some(socket)) => {
+            // On an interactive stream, a large buffer would delay the reaction to Ctrl-C.
+            unix::enlarge_send_buffer(&socket);
+            tokio::select! {
+                passed = splice::start(Arc::new(source), socket)? => passed,
+                () = gone => Ok(()),
+            }
+        }
+        (_, socket) => with_last_bytes(tunnel(client, socket, EngineEnd::new(source)?), gone)
             .await
             .unwrap_or(Ok(())),
     }

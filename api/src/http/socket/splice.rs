@@ -1,4 +1,4 @@
-//! Copies a large response from one Unix socket to another inside the kernel.
+//! Copies a large response or stream from one Unix socket to another inside the kernel.
 //!
 //! Docker Engine writes an image in about 100,000 small chunks per GiB. Waking a reader for each
 //! chunk slows the engine down and wakes the client just as often. Instead, a dedicated thread
@@ -8,7 +8,10 @@ use std::{
     io,
     net::Shutdown,
     num::NonZeroU64,
-    os::{fd::AsFd, unix::net::UnixStream},
+    os::{
+        fd::{AsFd, OwnedFd},
+        unix::net::UnixStream,
+    },
     sync::Arc,
     thread,
     time::Duration,
@@ -22,10 +25,9 @@ use rustix::{
 };
 use tokio::sync::oneshot;
 
-use crate::http::socket::unix::enlarge_send_buffer;
-
-/// Maximum amount of data in flight between the sockets.
-const PIPE_BYTES: usize = 1 << 20;
+/// Maximum amount of data in flight between the sockets. It counts toward a limit that root's
+/// processes in containers share.
+const PIPE_BYTES: usize = 256 << 10;
 /// Target number of bytes to accumulate during a pause. The sender blocks at about 200 KiB.
 const BATCH_BYTES: usize = 128 << 10;
 const MAX_PAUSE: Duration = Duration::from_micros(200);
@@ -34,21 +36,38 @@ const PAUSE_STEP: Duration = Duration::from_micros(5);
 /// How much the kernel may extend a pause, in nanoseconds. The default would double a pause.
 const TIMER_SLACK: Option<NonZeroU64> = NonZeroU64::new(1_000);
 
-/// Forwards data from `from` until its peer closes. Both sockets must be non-blocking, and both are
-/// shut down when this future completes or is dropped.
-pub(crate) async fn pass(from: UnixStream, to: Arc<UnixStream>) -> io::Result<()> {
-    let from = Arc::new(from);
-    let _sockets = ShutdownOnDrop([Arc::clone(&from), Arc::clone(&to)]);
+/// Starts forwarding data from `from` until its peer stops sending. Both sockets must be
+/// non-blocking. Both are shut down if the transfer fails or the returned future is dropped.
+///
+/// # Errors
+/// Fails without touching the sockets if it can't create a pipe or a thread.
+pub(crate) fn start(
+    from: Arc<UnixStream>,
+    to: Arc<UnixStream>,
+) -> io::Result<impl Future<Output = io::Result<()>>> {
+    let sockets = vec![Arc::clone(&from), Arc::clone(&to)];
+    let pipe = pipe_with(PipeFlags::CLOEXEC)?;
     let (done, result) = oneshot::channel();
     // Avoid the runtime's blocking pool, where slow clients would starve disk syncs.
     thread::Builder::new()
         .name("download".to_owned())
-        .spawn(move || done.send(pass_batches(&from, &to)))?;
-    result.await.map_err(io::Error::other)?
+        .spawn(move || done.send(pass_batches(&from, pipe, &to)))?;
+    let sockets = ShutdownOnDrop(sockets);
+    Ok(async move {
+        result.await.map_err(io::Error::other)??;
+        sockets.cancel();
+        Ok(())
+    })
 }
 
-/// Shuts down both sockets on drop, which unblocks the copying thread.
-struct ShutdownOnDrop([Arc<UnixStream>; 2]);
+/// Shuts down sockets on drop, which unblocks the copying thread.
+struct ShutdownOnDrop(Vec<Arc<UnixStream>>);
+
+impl ShutdownOnDrop {
+    fn cancel(mut self) {
+        self.0.clear();
+    }
+}
 
 impl Drop for ShutdownOnDrop {
     fn drop(&mut self) {
@@ -59,12 +78,14 @@ impl Drop for ShutdownOnDrop {
     }
 }
 
-fn pass_batches(from: &UnixStream, to: &UnixStream) -> io::Result<()> {
-    let (outlet, inlet) = pipe_with(PipeFlags::CLOEXEC)?;
+fn pass_batches(
+    from: &UnixStream,
+    (outlet, inlet): (OwnedFd, OwnedFd),
+    to: &UnixStream,
+) -> io::Result<()> {
     // If these calls fail, the transfer is just slower.
     let _ = fcntl_setpipe_size(&inlet, PIPE_BYTES);
     let _ = set_current_timer_slack(TIMER_SLACK);
-    enlarge_send_buffer(to);
     let mut pause = Duration::ZERO;
     loop {
         let batch = move_some(from, &inlet, PollFd::new(from, PollFlags::IN))?;
@@ -114,9 +135,9 @@ mod tests {
     const LARGE: usize = 8 << 20;
 
     /// Returns both ends of a connection: the one to splice and its peer.
-    fn pair() -> (UnixStream, tokio::net::UnixStream) {
+    fn pair() -> (Arc<UnixStream>, tokio::net::UnixStream) {
         let (near, far) = tokio::net::UnixStream::pair().unwrap();
-        (near.into_std().unwrap(), far)
+        (Arc::new(near.into_std().unwrap()), far)
     }
 
     #[test]
@@ -144,7 +165,7 @@ mod tests {
             sleep(Duration::from_millis(50)).await;
             client.read_to_end(&mut received).await.unwrap();
         };
-        let (passed, (), ()) = tokio::join!(pass(from, Arc::new(to)), send, receive);
+        let (passed, (), ()) = tokio::join!(start(from, to).unwrap(), send, receive);
         passed.unwrap();
         assert!(received == sent);
     }
@@ -154,9 +175,8 @@ mod tests {
         // The thread is blocked on an idle engine, or on a client that isn't reading.
         for sent in [Vec::new(), vec![0; LARGE]] {
             let ((from, mut engine), (to, _client)) = (pair(), pair());
-            let to = Arc::new(to);
             let held = Arc::downgrade(&to);
-            let stuck = async { tokio::join!(pass(from, to), engine.write_all(&sent)) };
+            let stuck = async { tokio::join!(start(from, to).unwrap(), engine.write_all(&sent)) };
             assert!(timeout(Duration::from_millis(100), stuck).await.is_err());
             let released = async {
                 while held.strong_count() > 0 {

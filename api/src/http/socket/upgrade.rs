@@ -1,6 +1,6 @@
 //! Connections that a handler keeps using after it responds with `101 Switching Protocols`.
 
-use std::{fmt, sync::Arc};
+use std::{fmt, os::unix::net::UnixStream, sync::Arc};
 
 use futures::{FutureExt, future::BoxFuture};
 use parking_lot::Mutex;
@@ -10,17 +10,26 @@ use parking_lot::Mutex;
 /// The handler gets the raw connection from `hyper::upgrade::on`, but can't use it until it has
 /// responded, so it stores the work here. The server therefore still tracks the connection, and
 /// closes it when the client disconnects, the certificate expires, or the server stops.
-#[derive(Clone, Default)]
-pub(crate) struct AfterUpgrade(Arc<Mutex<Option<BoxFuture<'static, ()>>>>);
+#[derive(Clone)]
+pub(crate) struct AfterUpgrade {
+    work: Arc<Mutex<Option<BoxFuture<'static, ()>>>>,
+    /// The client's socket, if it is a Unix socket.
+    pub(crate) socket: Option<Arc<UnixStream>>,
+}
 
 impl AfterUpgrade {
+    pub(crate) fn new(socket: Option<Arc<UnixStream>>) -> AfterUpgrade {
+        let work = Arc::default();
+        AfterUpgrade { work, socket }
+    }
+
     /// Hands `work` to the server.
     pub(crate) fn set(&self, work: impl Future<Output = ()> + Send + 'static) {
-        *self.0.lock() = Some(work.boxed());
+        *self.work.lock() = Some(work.boxed());
     }
 
     pub(crate) fn take(&self) -> Option<BoxFuture<'static, ()>> {
-        self.0.lock().take()
+        self.work.lock().take()
     }
 }
 
