@@ -72,7 +72,7 @@ pub use shortfall::{
     Shortfall, ShortfallCause, has_only_finished, has_working_previous_spec, is_fully_updated,
     shortfall, stalled_update, update_failure,
 };
-pub use task::{Place, attachments, build_task, is_current};
+pub use task::{Place, attachments, build_task, is_current, stop_grace_period};
 pub use versions::{
     Contact, Contacts, DeliveryState, Exclusion, RolloutStatus, VersionPlan, check_version_labels,
     delivery_state, exclusion, has_health_check, held_withdrawn_version, image_check_problem,

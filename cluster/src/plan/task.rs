@@ -59,7 +59,7 @@ pub(super) fn status_time(task: &Task) -> Option<OffsetDateTime> {
 }
 
 /// Returns the time between the stop signal and killing the task.
-pub(super) fn stop_grace_period(task: &Task) -> time::Duration {
+pub fn stop_grace_period(task: &Task) -> time::Duration {
     const DEFAULT: time::Duration = time::Duration::seconds(10);
     let grace = task.spec().container().stop_grace_period.as_ref();
     grace.map_or(DEFAULT, clamped_duration)

@@ -5,7 +5,7 @@ use prost_types::Timestamp;
 
 use super::{
     UNKNOWN_VERSION, Versions, held_version, objects_of, order_number, policy_of, report_of,
-    wanted_version,
+    update_monitor, wanted_version,
 };
 use crate::{
     PayloadId, State, date_time, is_final,
@@ -130,10 +130,7 @@ impl Versions<'_> {
             order.wants_health_check = is_safe;
             let service = self.state.service(&task.service_id);
             if let Some(service) = service.filter(|_| is_safe && self.records_passed_checks()) {
-                // A task that starts with its versions also gets its service's update monitor.
-                let update = service.spec().update.as_ref().and_then(|it| it.monitor);
-                let update = update.filter(|_| changed == 0 || order.precedes_start);
-                let update = update.and_then(|it| it.try_into().ok()).unwrap_or_default();
+                let update = update_monitor(service, changed == 0 || order.precedes_start);
                 let millis = policy_of(service).monitor.max(update).as_millis();
                 order.reaction_millis = millis.max(1).try_into().unwrap_or(u64::MAX);
             }

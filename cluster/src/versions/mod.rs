@@ -52,7 +52,7 @@ pub use orders::{
     wanted_version,
 };
 pub(crate) use orders::{order_number, version_in};
-pub(crate) use policy::{parse_labels, policy_of};
+pub(crate) use policy::{has_label, parse_labels, policy_of, update_monitor};
 pub(crate) use received::{held_versions, last_received_change};
 pub(crate) use rejection::ROLLED_BACK;
 pub(crate) use supplied::Supplied;

@@ -16,6 +16,7 @@ use tracing::{info, warn};
 use waxseal_cluster::{
     PayloadId,
     objects::{Task, TaskState, TaskStatus, VersionReport},
+    plan::stop_grace_period,
     task_name, timestamp,
     versions::{FileWork, UNKNOWN_VERSION, objects_of, report_of},
     wanted_version,
@@ -265,10 +266,12 @@ impl TaskUpdater {
         }
         let counts_after = context.now().checked_add(reaction.try_into().ok()?)?;
         let next_inspection = now.checked_add(reaction)?;
+        let grace = stop_grace_period(task);
+        let extension = to_fail.saturating_add(grace.unsigned_abs());
         let watch = self.checks.get_or_insert(CheckWatch {
-            passed: PassedChecks::starting_after(counts_after),
+            passed: PassedChecks::new(counts_after, grace),
             next_inspection,
-            deadline: next_inspection.checked_add(to_fail)?,
+            deadline: next_inspection.checked_add(extension)?,
         });
         if now > watch.deadline {
             return None;

@@ -19,7 +19,7 @@ use crate::{
     },
     state::history::ROLLBACK_WINDOW_SECS,
     task_name,
-    versions::UNKNOWN_VERSION,
+    versions::{UNKNOWN_VERSION, has_label},
 };
 
 /// The attempts that count against a version, with their failure actions, by object ID.
@@ -178,7 +178,7 @@ impl<'a> Attempt<'a> {
             // Otherwise, the next deploy couldn't retry the file.
             && self.history.deployed_in != 0
             && !self.version.is_rejected()
-            && !view.has_label("failure-action")
+            && !has_label(view.service, "failure-action")
             && ServiceView::users(view.state, self.object).all(|view| view.is_in_stack(self.object))
     }
 

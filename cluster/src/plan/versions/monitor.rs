@@ -16,9 +16,9 @@ use crate::{
     plan::{
         outcome::declared_check_time,
         task::{running_since, status_time, stop_grace_period},
-        times::{after, clamped_duration, opt_date_time},
+        times::{after, opt_date_time},
     },
-    versions::{can_change, report_of},
+    versions::{can_change, has_label, report_of, update_monitor},
 };
 
 /// Returns how long a task's health check can take to fail, or zero if no check is known. If the
@@ -69,18 +69,13 @@ pub fn monitoring_left(
 }
 
 impl ServiceView<'_> {
-    pub(super) fn has_label(&self, rule: &str) -> bool {
-        let mut labels = self.service.spec().annotations().labels.keys();
-        labels.any(|label| label.strip_prefix("waxseal.secrets.") == Some(rule))
-    }
-
     /// Returns true if the service's own setting for a rule, such as `monitor`, applies to a
     /// version.
     pub(super) fn overrides(&self, rule: &str, version: &VersionRecord) -> bool {
         match version.rollout() {
             Rollout::Immediate => true,
             Rollout::Safe => false,
-            Rollout::SafeByDefault => self.has_label(rule),
+            Rollout::SafeByDefault => has_label(self.service, rule),
         }
     }
 
@@ -105,11 +100,7 @@ impl ServiceView<'_> {
             // An engine reports an unhealthy container only after it has stopped the container.
             period = (period.saturating_add(health)).saturating_add(stop_grace_period(task));
         }
-        let update = self
-            .update_config()
-            .and_then(|config| config.monitor.as_ref());
-        let update = update.filter(|_| is_new && !self.has_label("monitor"));
-        period.max(update.map_or(Duration::ZERO, clamped_duration))
+        period.max(to_signed_duration(update_monitor(self.service, is_new)))
     }
 
     pub(super) fn update_config(&self) -> Option<&UpdateConfig> {

@@ -86,11 +86,14 @@ fn passed_health_checks_end_a_safe_rollout_but_a_late_failure_is_still_caught() 
         let (node, docker) = (&swarm.managers.nodes[0], swarm.docker());
         docker.ok_with_input(&["secret", "create", "pw", "-"], b"right")?;
         // Without the checks' results, each task would be watched for six hours.
-        let flags = "--secret pw --network host --replicas 2 --stop-signal KILL \
+        let flags = "--secret pw --network host --replicas 2 --stop-grace-period 6s \
                      --health-interval 200ms --health-timeout 1h --health-retries 6";
-        // The program passes many checks before it reacts to a bad value.
-        let script = "while busybox grep -q right /run/secrets/pw; do busybox sleep 0.2; done; \
-                      busybox sleep 3; busybox touch /dev/shm/bad; exec busybox sleep 1000";
+        // The program passes many checks before it reacts to a bad value, and again while the
+        // engine waits for it to stop.
+        let script = "trap 'busybox rm /dev/shm/bad' TERM; \
+                      while busybox grep -q right /run/secrets/pw; do busybox sleep 0.2; done; \
+                      busybox sleep 3; busybox touch /dev/shm/bad; \
+                      while :; do busybox sleep 0.2; done";
         let check = "--health-cmd=[ ! -e /dev/shm/bad ]";
         create(docker, "db", flags, &[check, "bb:1", "sh", "-c", script])?;
         eventually("both replicas run", SOON, || {

@@ -129,7 +129,9 @@ pub(super) async fn for_tasks(
         {
             let left = Duration::from_secs(secs.min(u32::MAX.into()));
             let text = exact_duration(left);
-            output::note(format!("monitoring tasks for failures ({text} remaining)"));
+            output::note(format!(
+                "monitoring tasks for failures (up to {text} remaining)"
+            ));
             announced_until = progressed + left;
         }
         if is_done {
