@@ -372,6 +372,48 @@ fn passed_checks_need_level_18_and_dont_carry_over_to_the_next_version() {
 }
 
 #[test]
+fn the_monitor_label_overrides_the_time_before_checks_count() {
+    for (label, is_running, seconds) in [
+        (None, true, 5),
+        (None, false, 40),
+        (Some("2s"), true, 2),
+        (Some("2s"), false, 2),
+    ] {
+        let mut state = with_running_service();
+        set_level(&mut state, crate::RELEASE_0_5_LEVEL);
+        let mut service = crate::objects::Service::clone(state.service("svc1").unwrap());
+        let spec = service.spec.get_or_insert_default();
+        let monitor = std::time::Duration::from_secs(40);
+        spec.update.get_or_insert_default().monitor = monitor.try_into().ok();
+        let labels = &mut spec.annotations.get_or_insert_default().labels;
+        labels.extend(label.map(|value| ("waxseal.secrets.monitor".into(), value.into())));
+        state.set_service("svc1", Some(service));
+        let changes = vec![VersionChange {
+            object_id: "s1".into(),
+            change: Some(Change::Data("new".into())),
+            safe: true,
+            ..VersionChange::default()
+        }];
+        let digest_key = vec![1; 32];
+        run_next(
+            &mut state,
+            Op::ChangeVersions(ChangeVersions {
+                changes,
+                digest_key,
+            }),
+        )
+        .unwrap();
+        if is_running {
+            run(&mut state, report("w1", "t1", TaskState::Running)).unwrap();
+        }
+        order(&mut state);
+        let mut task = Task::clone(state.task("t1").unwrap());
+        state.versions().insert_order(&mut task);
+        assert_eq!(task.contents().reaction_millis, seconds * 1000, "{label:?}");
+    }
+}
+
+#[test]
 fn a_read_changes_nothing_else_and_needs_level_17() {
     for (level, stored) in [(RELEASE_0_4_LEVEL - 1, 0), (RELEASE_0_4_LEVEL, 1)] {
         let mut state = with_running_service();

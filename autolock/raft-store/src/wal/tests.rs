@@ -198,6 +198,9 @@ fn a_commit_record_never_needs_its_own_sync() {
         core.save_committed(Some(log_id));
     }
     assert_eq!(core.progress.syncs.count(), 20);
+    drop(core);
+    let committed = open_core(options(dir.path())).unwrap().lock().committed;
+    assert_eq!(committed.map(|log_id| log_id.index), Some(19));
 }
 
 /// A record doesn't prove that an earlier record from the same write was synced.

@@ -3,53 +3,66 @@
 use time::{Duration, OffsetDateTime};
 use waxseal_engine::HealthLog;
 
-/// The longest that an engine needs to stop a container, in addition to the stop grace period. It
-/// first gives other nodes two seconds to stop sending traffic.
-const STOP_DELAY: Duration = Duration::seconds(3);
+/// The time allowed for an engine to begin stopping an unhealthy container. It needs at least two
+/// seconds, because it first lets other nodes stop sending traffic.
+const STOP_DELAY: Duration = Duration::seconds(10);
+/// The number of results that an engine keeps.
+const LOG_LENGTH: usize = 5;
 
 /// The current run of passed checks. It is kept between inspections, because `retries` can exceed
-/// the number of results that the engine keeps.
+/// the length of the engine's log.
 pub(super) struct PassedChecks {
+    changed_at: Option<OffsetDateTime>,
     counts_after: OffsetDateTime,
     stop_time: Duration,
     /// When the latest check that was seen started.
     latest: Option<OffsetDateTime>,
+    /// True if a check has failed, or if the engine forgot one before it was seen.
+    may_have_failed: bool,
     /// When the run started, and how many of its checks count.
     run: Option<(OffsetDateTime, i32)>,
 }
 
 impl PassedChecks {
-    /// Counts only the checks that start after `counts_after`.
-    pub(super) fn new(counts_after: OffsetDateTime, stop_grace_period: Duration) -> PassedChecks {
+    /// `changed_at` is `None` if the container started with its files.
+    pub(super) fn new(
+        changed_at: Option<OffsetDateTime>,
+        counts_after: OffsetDateTime,
+        stop_grace_period: Duration,
+    ) -> PassedChecks {
         PassedChecks {
+            changed_at,
             counts_after,
             stop_time: stop_grace_period.saturating_add(STOP_DELAY),
             latest: None,
+            may_have_failed: false,
             run: None,
         }
     }
 
-    /// Counts the new results. Returns true if as many checks in a row have passed as would have to
-    /// fail to make the container unhealthy, and it can't have been unhealthy before them.
+    /// Counts the new results. Returns true once as many checks in a row have passed as would have
+    /// to fail to make the container unhealthy, and no earlier failure can still end the container.
     pub(super) fn update(&mut self, log: &HealthLog) -> bool {
-        // A check that the engine has already forgotten may have failed.
-        let has_gap = (log.checks.first()).is_none_or(|(start, _)| Some(*start) > self.latest);
-        self.run
-            .take_if(|(_, count)| has_gap && *count < log.retries);
+        let seen_until = self.latest.or(self.changed_at);
+        if log.checks.len() >= LOG_LENGTH && Some(log.checks[0].0) > seen_until {
+            self.may_have_failed = true;
+            // A complete run stands, or checks that outpace the inspections could never end a trial.
+            self.run.take_if(|(_, count)| *count < log.retries);
+        }
         for &(start, has_passed) in &log.checks {
             if Some(start) > self.latest {
                 self.latest = Some(start);
+                self.may_have_failed |= !has_passed;
                 let (began, count) = self.run.unwrap_or((start, 0));
-                self.run =
-                    has_passed.then_some((began, count + i32::from(start > self.counts_after)));
+                let count = count + i32::from(start > self.counts_after);
+                self.run = has_passed.then_some((began, count));
             }
         }
+        let Some(((began, count), latest)) = self.run.zip(self.latest) else {
+            return false;
+        };
         // An engine keeps stopping an unhealthy container even if its checks pass again.
-        self.run
-            .zip(self.latest)
-            .is_some_and(|((began, count), latest)| {
-                count >= log.retries && latest - began > self.stop_time
-            })
+        count >= log.retries && (!self.may_have_failed || latest - began > self.stop_time)
     }
 }
 
@@ -59,39 +72,61 @@ mod tests {
 
     use super::*;
 
+    fn seconds(count: usize) -> Duration {
+        Duration::seconds(count as i64)
+    }
+
+    /// Check number `index` starts at this time.
+    fn at(index: usize) -> OffsetDateTime {
+        OffsetDateTime::UNIX_EPOCH + seconds(index)
+    }
+
+    fn log(results: &[bool], retries: usize) -> HealthLog {
+        let checks = (0..).map(at).zip(results.iter().copied());
+        HealthLog {
+            retries: retries as i32,
+            checks: checks
+                .skip(results.len().saturating_sub(LOG_LENGTH))
+                .collect(),
+        }
+    }
+
+    #[test]
+    fn missed_checks_delay_the_end_only_if_they_came_after_the_change() {
+        let first_pass = |changed_at, step| {
+            let mut counter = PassedChecks::new(Some(at(changed_at)), at(100), seconds(30));
+            let mut ends = (100..200).step_by(step);
+            ends.find(|end| counter.update(&log(&vec![true; *end], 3)))
+        };
+        assert_eq!(first_pass(99, 1), Some(104));
+        assert_eq!(first_pass(50, 1), Some(137));
+        assert_eq!(first_pass(99, 10), Some(150));
+    }
+
     proptest! {
         /// The model sees every check, but the counter sees only the last five at each inspection.
         #[test]
-        fn only_a_long_enough_run_after_the_change_counts(
-            checks in prop::collection::vec((prop::bool::weighted(0.9), any::<bool>()), 1..60),
-            (change, retries, grace) in (0..10_usize, 1..9_usize, 0..10_usize),
+        fn only_an_unbroken_run_after_the_change_counts(
+            checks in prop::collection::vec((prop::bool::weighted(0.95), any::<bool>()), 1..60),
+            (reaction, retries, grace) in (0..10_usize, 1..9_usize, 0..10_usize),
             misses_none: bool,
         ) {
-            let seconds = |count: usize| Duration::seconds(count as i64);
-            let at = |index: usize| OffsetDateTime::UNIX_EPOCH + seconds(index);
-            let all = Vec::from_iter((0..).zip(&checks).map(|(index, it)| (at(index), it.0)));
-            let mut counter = PassedChecks::new(at(change), seconds(grace));
-            let counted = |end: usize| {
-                all[..end].iter().rev().take_while(|it| it.0 > at(change) && it.1).count()
+            let results = Vec::from_iter(checks.iter().map(|check| check.0));
+            let mut counter = PassedChecks::new(None, at(reaction), seconds(grace));
+            // Whether the run that ends before check `end` justifies a pass before check `now`.
+            let justifies = |end: usize, now: usize| {
+                let failure = results[..end].iter().rposition(|passed| !passed);
+                let began = failure.map_or(0, |index| index + 1);
+                let outlasts_a_stop = at(now - 1) - at(began) > seconds(grace) + STOP_DELAY;
+                end >= began.max(reaction + 1) + retries
+                    && (outlasts_a_stop || !results[..now].contains(&false))
             };
-            for end in (1..=all.len()).filter(|end| misses_none || checks[end - 1].1) {
-                let log = HealthLog {
-                    retries: retries as i32,
-                    checks: all[end.saturating_sub(5)..end].to_vec(),
-                };
-                let actual = counter.update(&log);
-                let run = all[..end].iter().rev().take_while(|it| it.1).count();
-                let outlasts_a_stop = seconds(run) - Duration::SECOND > seconds(grace) + STOP_DELAY;
+            for now in (1..=results.len()).filter(|now| misses_none || checks[now - 1].1) {
+                let has_passed = counter.update(&log(&results[..now], retries));
                 if misses_none {
-                    prop_assert_eq!(actual, counted(end) >= retries && outlasts_a_stop);
-                } else if actual {
-                    // A stop that began before the run would be over by now.
-                    let mut earlier = (1..=end).filter(|end| counted(*end) >= retries);
-                    let has_survived = earlier.any(|last| {
-                        let run = all[..last].iter().rev().take_while(|it| it.1).count();
-                        seconds(end - 1 - (last - run)) > seconds(grace) + STOP_DELAY
-                    });
-                    prop_assert!(has_survived);
+                    prop_assert_eq!(has_passed, justifies(now, now));
+                } else if has_passed {
+                    prop_assert!((1..=now).any(|end| justifies(end, now)));
                 }
             }
         }

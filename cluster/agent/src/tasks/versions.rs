@@ -14,7 +14,7 @@ use tokio::{
 use tokio_util::task::AbortOnDropHandle;
 use tracing::{info, warn};
 use waxseal_cluster::{
-    PayloadId,
+    PayloadId, date_time,
     objects::{Task, TaskState, TaskStatus, VersionReport},
     plan::stop_grace_period,
     task_name, timestamp,
@@ -265,13 +265,13 @@ impl TaskUpdater {
             return (state < TaskState::Running).then_some(INSPECT_INTERVAL);
         }
         let counts_after = context.now().checked_add(reaction.try_into().ok()?)?;
-        let next_inspection = now.checked_add(reaction)?;
+        let changed_at = report.at.as_ref().and_then(date_time);
         let grace = stop_grace_period(task);
         let extension = to_fail.saturating_add(grace.unsigned_abs());
         let watch = self.checks.get_or_insert(CheckWatch {
-            passed: PassedChecks::new(counts_after, grace),
-            next_inspection,
-            deadline: next_inspection.checked_add(extension)?,
+            passed: PassedChecks::new(changed_at, counts_after, grace),
+            next_inspection: now,
+            deadline: now.checked_add(reaction)?.checked_add(extension)?,
         });
         if now > watch.deadline {
             return None;
