@@ -253,7 +253,7 @@ async fn list<P: Payload>(
     let payloads = api
         .read(move |state| {
             let shown = P::all(state).filter(|payload| {
-                // A view reads parts of the object that are rarely in the CPU cache.
+                // Build the view only for a filter, because its fields are rarely in the CPU cache.
                 scope.sees(state, &***payload)
                     && (filters.is_empty() || passes(&payload.view(), &filters))
             });

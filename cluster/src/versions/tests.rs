@@ -372,7 +372,7 @@ fn passed_checks_need_level_18_and_dont_carry_over_to_the_next_version() {
 }
 
 #[test]
-fn the_monitor_label_overrides_the_time_before_checks_count() {
+fn the_monitor_label_sets_how_long_health_checks_are_ignored() {
     for (label, is_running, seconds) in [
         (None, true, 5),
         (None, false, 40),

@@ -222,12 +222,14 @@ impl EngineClient {
     }
 }
 
-/// Takes over the connection of a response to [`EngineClient::send`] that switched protocols.
+/// Takes over the connection after [`EngineClient::send`] returns `101 Switching Protocols`.
 pub(super) async fn upgraded(upgrade: OnUpgrade) -> io::Result<EngineEnd> {
     let connection = upgrade.await.map_err(io::Error::other)?;
     let parts = connection
         .downcast::<TokioIo<Join<UnixReader, EngineWriter>>>()
-        .map_err(|_| io::Error::other("the upgraded connection doesn't lead to the engine"))?;
+        .map_err(|_| {
+            io::Error::other("the upgraded connection is not a Docker Engine connection")
+        })?;
     let (reader, writer) = parts.io.into_inner().into_inner();
     Ok(EngineEnd {
         received: parts.read_buf,

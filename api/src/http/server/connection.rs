@@ -231,7 +231,7 @@ async fn pass_raw(
     let source = source.into_std()?;
     match (traffic, socket) {
         (Traffic::Download, Some(socket)) => {
-            // On an interactive stream, a large buffer would delay the reaction to Ctrl-C.
+            // Do this only for downloads. On an interactive stream, it would make Ctrl-C slow.
             unix::enlarge_send_buffer(&socket);
             tokio::select! {
                 passed = splice::start(Arc::new(source), socket)? => passed,

@@ -25,8 +25,8 @@ use rustix::{
 };
 use tokio::sync::oneshot;
 
-/// Maximum amount of data in flight between the sockets. It counts toward a limit that root's
-/// processes in containers share.
+/// Maximum amount of data in flight between the sockets. The pipe counts toward the kernel's
+/// per-user limit on pipe memory. Processes that run as root in containers share that limit.
 const PIPE_BYTES: usize = 256 << 10;
 /// Target number of bytes to accumulate during a pause. The sender blocks at about 200 KiB.
 const BATCH_BYTES: usize = 128 << 10;

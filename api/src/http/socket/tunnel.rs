@@ -17,7 +17,8 @@ use crate::http::socket::{
 const SMALL_BUFFER_BYTES: usize = 2 << 10;
 /// The size that a buffer grows to after it first fills up.
 const LARGE_BUFFER_BYTES: usize = 64 << 10;
-/// Output beyond this amount is spliced. That needs a thread, which small outputs aren't worth.
+/// Output beyond this amount is spliced. Splicing needs a thread, which isn't worth starting for
+/// less.
 const SPLICE_AFTER_BYTES: u64 = 1 << 20;
 /// Time allowed for a client to close its side after the output ends.
 const LINGER_TIMEOUT: Duration = Duration::from_secs(60);
@@ -60,7 +61,7 @@ pub(crate) async fn tunnel(
         if beginning.limit() == 0
             && let Ok(splicing) = splice::start(source, socket)
         {
-            // The runtime would wake up for every chunk as long as the reader exists.
+            // Drop the reader, or the runtime would wake up for every chunk.
             drop(from_engine);
             splicing.await?;
             return to_client.shutdown().await;
@@ -70,7 +71,7 @@ pub(crate) async fn tunnel(
     forward_input(from_client, engine.writer, output).await
 }
 
-/// Forwards the client's input while `output` runs, and decides when both are finished.
+/// Forwards the client's input while `output` runs. Also decides when to close the tunnel.
 async fn forward_input(
     mut from_client: impl AsyncRead + Unpin,
     mut to_engine: impl AsyncWrite + Unpin,

@@ -91,7 +91,7 @@ impl AsyncRead for UnixReader {
             match ready.try_io(|socket| receive(socket.get_ref(), buffer)) {
                 Ok(Err(error)) if error.kind() == io::ErrorKind::Interrupted => {}
                 Ok(result) => {
-                    // A short read empties the socket, so don't make another call to find that out.
+                    // After a short read, the socket is empty. Skip the read that would confirm it.
                     if (1..room).contains(&(room - buffer.remaining())) {
                         ready.clear_ready();
                     }

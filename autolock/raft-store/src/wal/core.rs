@@ -102,8 +102,8 @@ pub(crate) struct State {
 }
 
 impl State {
-    /// Returns a commit record to write if the commit index has changed. It can wait for the next
-    /// write, because the leader rediscovers the commit index if the record is lost.
+    /// Returns a commit record to write if the commit index has changed. The record can be
+    /// deferred until the next write, because the leader rediscovers the index if it is lost.
     fn take_commit_record(&mut self) -> Option<EmptyRecord> {
         let committed = self.committed.filter(|_| self.committed_unwritten)?;
         self.committed_unwritten = false;
@@ -193,7 +193,7 @@ impl Core {
         if has_new {
             self.save_leaders(&state)?;
         }
-        // If the commit record were queued first, the entries could have to wait for its sync.
+        // Queue the commit record with the entries. Otherwise, they might have to wait for its sync.
         let committed = state.take_commit_record();
         let mut records = Vec::<&dyn NewRecord>::with_capacity(entries.len() + 1);
         records.extend(committed.iter().map(|record| record as &dyn NewRecord));

@@ -3,28 +3,28 @@
 use time::{Duration, OffsetDateTime};
 use waxseal_engine::HealthLog;
 
-/// The time allowed for an engine to begin stopping an unhealthy container. It needs at least two
-/// seconds, because it first lets other nodes stop sending traffic.
+/// The time allowed for an engine to begin stopping an unhealthy container. The engine first waits
+/// two seconds for other nodes to stop sending traffic to the container.
 const STOP_DELAY: Duration = Duration::seconds(10);
 /// The number of results that an engine keeps.
 const LOG_LENGTH: usize = 5;
 
-/// The current run of passed checks. It is kept between inspections, because `retries` can exceed
-/// the length of the engine's log.
+/// The current streak of passed checks. It is kept between inspections, because `retries` can
+/// exceed the length of the engine's log.
 pub(super) struct PassedChecks {
     changed_at: Option<OffsetDateTime>,
     counts_after: OffsetDateTime,
     stop_time: Duration,
-    /// When the latest check that was seen started.
+    /// Start time of the most recent check seen so far.
     latest: Option<OffsetDateTime>,
-    /// True if a check has failed, or if the engine forgot one before it was seen.
+    /// True if a check has failed, or if the engine dropped a result before the agent read it.
     may_have_failed: bool,
-    /// When the run started, and how many of its checks count.
-    run: Option<(OffsetDateTime, i32)>,
+    /// Start time of the streak, and the number of its checks that started after `counts_after`.
+    streak: Option<(OffsetDateTime, i32)>,
 }
 
 impl PassedChecks {
-    /// `changed_at` is `None` if the container started with its files.
+    /// `changed_at` is `None` if the container's files haven't changed since it started.
     pub(super) fn new(
         changed_at: Option<OffsetDateTime>,
         counts_after: OffsetDateTime,
@@ -36,32 +36,33 @@ impl PassedChecks {
             stop_time: stop_grace_period.saturating_add(STOP_DELAY),
             latest: None,
             may_have_failed: false,
-            run: None,
+            streak: None,
         }
     }
 
-    /// Counts the new results. Returns true once as many checks in a row have passed as would have
-    /// to fail to make the container unhealthy, and no earlier failure can still end the container.
+    /// Counts the new results. Returns true once `retries` checks in a row have passed and the
+    /// engine can't still be stopping the container because of an earlier failure.
     pub(super) fn update(&mut self, log: &HealthLog) -> bool {
         let seen_until = self.latest.or(self.changed_at);
         if log.checks.len() >= LOG_LENGTH && Some(log.checks[0].0) > seen_until {
             self.may_have_failed = true;
-            // A complete run stands, or checks that outpace the inspections could never end a trial.
-            self.run.take_if(|(_, count)| *count < log.retries);
+            // Keep a streak that has already reached `retries`. Otherwise, a trial could never end
+            // early if checks run so often that every inspection misses some.
+            self.streak.take_if(|(_, count)| *count < log.retries);
         }
         for &(start, has_passed) in &log.checks {
             if Some(start) > self.latest {
                 self.latest = Some(start);
                 self.may_have_failed |= !has_passed;
-                let (began, count) = self.run.unwrap_or((start, 0));
+                let (began, count) = self.streak.unwrap_or((start, 0));
                 let count = count + i32::from(start > self.counts_after);
-                self.run = has_passed.then_some((began, count));
+                self.streak = has_passed.then_some((began, count));
             }
         }
-        let Some(((began, count), latest)) = self.run.zip(self.latest) else {
+        let Some(((began, count), latest)) = self.streak.zip(self.latest) else {
             return false;
         };
-        // An engine keeps stopping an unhealthy container even if its checks pass again.
+        // An engine doesn't cancel the stop of an unhealthy container if its checks pass again.
         count >= log.retries && (!self.may_have_failed || latest - began > self.stop_time)
     }
 }
@@ -76,7 +77,7 @@ mod tests {
         Duration::seconds(count as i64)
     }
 
-    /// Check number `index` starts at this time.
+    /// Returns the start time of the check at `index`.
     fn at(index: usize) -> OffsetDateTime {
         OffsetDateTime::UNIX_EPOCH + seconds(index)
     }
@@ -92,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn missed_checks_delay_the_end_only_if_they_came_after_the_change() {
+    fn missed_checks_prolong_a_trial_only_if_they_ran_after_the_change() {
         let first_pass = |changed_at, step| {
             let mut counter = PassedChecks::new(Some(at(changed_at)), at(100), seconds(30));
             let mut ends = (100..200).step_by(step);
@@ -106,14 +107,15 @@ mod tests {
     proptest! {
         /// The model sees every check, but the counter sees only the last five at each inspection.
         #[test]
-        fn only_an_unbroken_run_after_the_change_counts(
+        fn only_an_unbroken_streak_after_the_change_counts(
             checks in prop::collection::vec((prop::bool::weighted(0.95), any::<bool>()), 1..60),
             (reaction, retries, grace) in (0..10_usize, 1..9_usize, 0..10_usize),
             misses_none: bool,
         ) {
             let results = Vec::from_iter(checks.iter().map(|check| check.0));
             let mut counter = PassedChecks::new(None, at(reaction), seconds(grace));
-            // Whether the run that ends before check `end` justifies a pass before check `now`.
+            // Returns true if the streak at the end of `results[..end]` is enough to pass the trial
+            // after `now` checks have run.
             let justifies = |end: usize, now: usize| {
                 let failure = results[..end].iter().rposition(|passed| !passed);
                 let began = failure.map_or(0, |index| index + 1);

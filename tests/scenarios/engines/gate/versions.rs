@@ -88,8 +88,8 @@ fn passed_health_checks_end_a_safe_rollout_but_a_late_failure_is_still_caught() 
         // Without the checks' results, each task would be watched for six hours.
         let flags = "--secret pw --network host --replicas 2 --stop-grace-period 6s \
                      --health-interval 200ms --health-timeout 1h --health-retries 6";
-        // The program passes many checks before it reacts to a bad value, and again while the
-        // engine waits for it to stop.
+        // Many checks pass before the program reacts to a bad value. They start passing again while
+        // the engine waits for the program to stop.
         let script = "trap 'busybox rm /dev/shm/bad' TERM; \
                       while busybox grep -q right /run/secrets/pw; do busybox sleep 0.2; done; \
                       busybox sleep 3; busybox touch /dev/shm/bad; \

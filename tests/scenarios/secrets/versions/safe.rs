@@ -156,7 +156,7 @@ fn a_safe_rollout_on_a_stock_engine_reads_the_health_check_from_the_registry() -
         engine.join(&manager.worker_token()?, &manager.remote())?;
         let registry = Registry::start(scene.address(), scene.dir())?;
         registry.set_password("first");
-        // A few slow checks take the same time on a busy machine, but many quick ones don't.
+        // Use a few slow checks, because many quick checks take much longer on a busy machine.
         let probe = "busybox grep -q good /run/secrets/key || busybox mkdir /probed || \
                      { busybox sleep 5; exit 1; }";
         registry.push_with_health_check(serde_json::json!({
