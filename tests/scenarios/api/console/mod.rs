@@ -37,6 +37,8 @@ fn the_console_shows_a_cluster_in_a_browser() -> Result<()> {
         browser.shows(&["This node isn't in a cluster"])?;
         manager.init(&["--autolock"])?;
         browser.updates_to(&["Needs attention", "There is no recent backup"])?;
+        // That update may be from the middle of `init`, and the next one would move the button.
+        browser.visit(&console, "")?;
         run_suggested_command(scene, &manager, &browser, "")?;
         browser.updates_to(&["Within a day", "Nothing needs your attention"])?;
         ensure!(
