@@ -160,13 +160,6 @@ impl TaskUpdater {
             let mut retry = None;
             if let Some(task) = task {
                 self.reads.watch_container(&self.context, &task).await;
-                // Most changes to the assignments concern other tasks.
-                if !last_seen
-                    .replace(Arc::clone(&task))
-                    .is_some_and(|other| Arc::ptr_eq(&other, &task))
-                {
-                    self.report_reads(&task);
-                }
                 if let Some(work) = self.report.due(&task) {
                     self.checks = None;
                     let outcome = self.attempt(&task, work, &assigned).await;
@@ -174,6 +167,14 @@ impl TaskUpdater {
                 } else if task.contents().wants_health_check && !has_inspected {
                     has_inspected = self.report_health_check(&task).await;
                     retry = (!has_inspected).then_some(INSPECT_INTERVAL);
+                }
+                // Do this after the update. An earlier report would withdraw what the managers know
+                // about the old version. Most changes to the assignments concern other tasks.
+                if !last_seen
+                    .replace(Arc::clone(&task))
+                    .is_some_and(|other| Arc::ptr_eq(&other, &task))
+                {
+                    self.report_reads(&task);
                 }
                 retry = retry.or(self.watch_checks(&task).await);
                 if !has_watched && self.reads.lacks_watches(&self.context, &task) {
