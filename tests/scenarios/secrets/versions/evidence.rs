@@ -141,7 +141,7 @@ fn an_engine_that_crashes_during_a_trial_doesnt_reject_the_value() -> Result<()>
             ensure!(tasks.iter().all(|task| task["version"] == 2), "{tasks:?}");
             Ok(())
         })?;
-        swarm.engines[0].kill()?;
+        swarm.engines[0].kill_with_containerd()?;
         swarm.engines[0].up()?;
         ensure!(update.wait(SOON * 3)?.success(), "{}", update.tail());
         let history = cli.ok_line("secret history key")?;
