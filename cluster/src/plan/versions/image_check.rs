@@ -71,8 +71,7 @@ impl<'a> ServiceView<'a> {
     fn needs_image_check(&self, task: &Task, object: PayloadId<'_>) -> bool {
         let is_watched = |version: &VersionRecord| {
             let change = || last_received_change(self.state, task, object.id);
-            version.is_safe()
-                && !self.overrides("monitor", version)
+            self.waits_for_health(object, version)
                 && (self.is_on_trial(object, version)
                     || change().is_some_and(|change| change.previous != version.number))
         };

@@ -79,6 +79,12 @@ impl ServiceView<'_> {
         }
     }
 
+    /// Returns true if a health check extends the monitoring period for a version. A trial protects
+    /// the other replicas, so it waits for the check even if the service has a `monitor` label.
+    pub(super) fn waits_for_health(&self, object: PayloadId<'_>, version: &VersionRecord) -> bool {
+        self.is_on_trial(object, version) || !self.overrides("monitor", version)
+    }
+
     /// Returns what happens if one of the service's tasks fails with a version.
     pub(super) fn on_failure(&self, object: PayloadId<'_>, version: &VersionRecord) -> OnFailure {
         let valid_from = self.state.history(object).map_or(0, |it| it.valid_from);
@@ -111,7 +117,8 @@ impl ServiceView<'_> {
 impl Attempt<'_> {
     /// Returns the length of the monitoring period.
     pub(super) fn period(&self) -> Duration {
-        let has_health = !self.view.overrides("monitor", self.version) && !self.has_passed_checks();
+        let has_health =
+            self.view.waits_for_health(self.object, self.version) && !self.has_passed_checks();
         self.view
             .period(self.task, has_health, self.changed_at().is_none())
     }

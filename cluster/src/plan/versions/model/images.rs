@@ -135,6 +135,30 @@ fn a_slow_registry_and_a_slow_check_dont_let_a_bad_value_pass() {
 }
 
 #[test]
+fn the_monitor_label_doesnt_remove_the_health_check_from_a_trial() {
+    for (is_requested, delay) in [(true, 0), (false, 0), (false, 200)] {
+        let checks = Ok(vec![check("CMD", 30, 1, 10)]);
+        let mut simulation = deployed(Registry { checks, delay }, None);
+        let world = &mut simulation.world;
+        world.apply(Op::SetSecretRollout(SetSecretRollout { safe: true }));
+        world.change_service("a", |spec| {
+            let labels = &mut spec.annotations.as_mut().unwrap().labels;
+            labels.insert("waxseal.secrets.monitor".into(), "6s".into());
+        });
+        let bad = Event::Update {
+            object: 0,
+            fails_after: Some(299),
+        };
+        simulation.run(&bad, is_requested);
+        simulation.run(&Event::Wait(500), true);
+        let case = format!("{is_requested} {delay}");
+        assert_eq!(simulation.current(OBJECTS[0]), "first", "{case}");
+        let broken = simulation.slots.values().map(|slots| slots.len());
+        assert_eq!(broken.max(), Some(1), "{case}");
+    }
+}
+
+#[test]
 fn an_unreadable_image_is_reported_and_looked_up_again() {
     let down = || Registry {
         checks: Err("it is down".into()),
