@@ -4,8 +4,11 @@ use parking_lot::Mutex;
 use waxseal_autolock::UnlockKey;
 use waxseal_cluster::chain_text;
 
+use super::docker::OfferLock;
+
 #[derive(Default)]
 pub(crate) struct Activity {
+    pub(super) offer: OfferLock,
     report: Mutex<Report>,
     /// The last problem that was logged, so that a repeated step logs it only once.
     logged: Mutex<String>,

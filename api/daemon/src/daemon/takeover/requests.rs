@@ -281,7 +281,8 @@ impl Daemon {
             let progress = waiting()?;
             let (api, files) = (StockApi::new(&gate), StockFiles::new(&progress.engine_dir));
             let is_demoted = was_demoted(&self.context.storage, &files);
-            match api.withdraw_offer(&progress.node_id).await {
+            let withdrawal = api.set_offer(&self.activity.offer, &progress.node_id, None);
+            match withdrawal.await {
                 Err(error) if !force && !is_demoted => Err(refused(format!(
                     "can't withdraw this host's confirmation: {}. The takeover may have already \
                      started, so run `waxseal takeover status`. If this host has left its swarm, \

@@ -291,7 +291,7 @@ impl Run {
         let (roots, node_id) = (api.roots().await?, progress.node_id.clone());
         if self.current_credentials(&roots).is_none() {
             self.activity.waiting("preparing this node");
-            api.withdraw_offer(&node_id).await?;
+            api.set_offer(&self.activity.offer, &node_id, None).await?;
             block_in_place(|| self.prepare(files, progress))?;
         }
         let tls = self.current_credentials(&roots);
@@ -304,8 +304,8 @@ impl Run {
         let offer = Offer::new(&self.gate, &node_id, &tls.trust(), chain, stock_chain)?;
         let (offer, mut offers) = (offer.encode_to_vec(), api.offers().await?);
         if offers.get(&node_id) != Some(&offer) {
-            api.withdraw_offer(&node_id).await?;
-            api.publish_offer(&node_id, &offer).await?;
+            api.set_offer(&self.activity.offer, &node_id, Some(offer.clone()))
+                .await?;
             offers.insert(node_id, offer);
         }
         Ok((tls, offers))

@@ -1,6 +1,6 @@
 //! Reads a stock swarm through the API of this host's Docker Engine.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use http::Method;
 use serde::{Deserialize, de::DeserializeOwned};
@@ -22,6 +22,10 @@ const OFFER_LABEL: &str = "waxseal.takeover";
 
 /// The API of this host's Docker Engine.
 pub(crate) struct StockApi(DockerSocket);
+
+/// Serializes changes to this host's offer.
+#[derive(Default)]
+pub(crate) struct OfferLock(Arc<tokio::sync::Mutex<()>>);
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
@@ -93,15 +97,38 @@ impl StockApi {
         Ok(offers.collect())
     }
 
-    pub(crate) async fn publish_offer(&self, node_id: &str, offer: &[u8]) -> Result<(), AnyError> {
-        let config = json!({
-            "Name": format!("{OFFER_PREFIX}{node_id}"),
-            "Labels": { OFFER_LABEL: node_id },
-            "Data": Base64(offer.to_vec().into()),
-        });
-        let body = config.to_string().into();
-        limited(self.0.call(Method::POST, "/configs/create", body)).await?;
-        Ok(())
+    /// Replaces a node's offer, or withdraws it if `offer` is `None`. Without the offer, no host
+    /// can take over the swarm.
+    ///
+    /// Docker carries out a request even if its client is gone. The change therefore continues if
+    /// this future is dropped, and the next change waits for it.
+    pub(crate) async fn set_offer(
+        &self,
+        lock: &OfferLock,
+        node_id: &str,
+        offer: Option<Vec<u8>>,
+    ) -> Result<(), AnyError> {
+        let turn = Arc::clone(&lock.0).lock_owned().await;
+        let (api, node_id) = (StockApi(self.0.clone()), node_id.to_owned());
+        let change = async move {
+            let (_turn, name) = (turn, format!("{OFFER_PREFIX}{node_id}"));
+            if api.offers().await?.contains_key(&node_id) {
+                let path = format!("/configs/{name}");
+                limited(api.0.call(Method::DELETE, &path, Default::default())).await?;
+            }
+            if let Some(offer) = offer {
+                let config = json!({
+                    "Name": name,
+                    "Labels": { OFFER_LABEL: node_id },
+                    "Data": Base64(offer.into()),
+                });
+                let body = config.to_string().into();
+                // Wait longer than `TIMEOUT`, because Docker can store the offer after an election.
+                api.0.call(Method::POST, "/configs/create", body).await?;
+            }
+            Ok(())
+        };
+        tokio::spawn(change).await?
     }
 
     /// Demotes and removes a manager, unless it was already removed. This fails until Docker has
@@ -128,13 +155,75 @@ impl StockApi {
     pub(crate) async fn leave(&self) -> Result<(), AnyError> {
         Ok(self.0.leave().await?)
     }
+}
 
-    /// Removes a node's offer if it has one. After that, no host can take over the swarm.
-    pub(crate) async fn withdraw_offer(&self, node_id: &str) -> Result<(), AnyError> {
-        if self.offers().await?.contains_key(node_id) {
-            let path = format!("/configs/{OFFER_PREFIX}{node_id}");
-            limited(self.0.call(Method::DELETE, &path, Default::default())).await?;
+#[cfg(test)]
+mod tests {
+    use parking_lot::Mutex;
+    use tokio::{
+        io::{AsyncBufReadExt, AsyncWriteExt, BufReader},
+        net::{UnixListener, UnixStream},
+        sync::Notify,
+    };
+
+    use super::*;
+
+    /// An engine that stores a new config only when the test allows it.
+    #[derive(Default)]
+    struct SlowEngine {
+        has_offer: Mutex<bool>,
+        received: Notify,
+        may_store: Notify,
+        stored: Notify,
+    }
+
+    impl SlowEngine {
+        async fn serve(self: Arc<Self>, stream: UnixStream) {
+            let (mut stream, mut request) = (BufReader::new(stream), String::new());
+            stream.read_line(&mut request).await.unwrap();
+            match request.split(' ').next() {
+                Some("POST") => {
+                    self.received.notify_one();
+                    self.may_store.notified().await;
+                    *self.has_offer.lock() = true;
+                    self.stored.notify_one();
+                }
+                Some("DELETE") => *self.has_offer.lock() = false,
+                _ => {}
+            }
+            let offer = json!({"Spec": {"Name": format!("{OFFER_PREFIX}node")}});
+            let body = json!(Vec::from_iter(self.has_offer.lock().then_some(offer))).to_string();
+            let length = body.len();
+            let response = format!("HTTP/1.1 200 OK\r\nContent-Length: {length}\r\n\r\n{body}");
+            // The client may be gone.
+            let _ = stream.write_all(response.as_bytes()).await;
+            let _ = tokio::io::copy(&mut stream, &mut tokio::io::sink()).await;
         }
-        Ok(())
+    }
+
+    #[tokio::test]
+    async fn an_offer_that_docker_is_still_storing_is_withdrawn() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("docker.sock");
+        let listener = UnixListener::bind(&path).unwrap();
+        let engine = Arc::new(SlowEngine::default());
+        let server = Arc::clone(&engine);
+        tokio::spawn(async move {
+            while let Ok((stream, _)) = listener.accept().await {
+                tokio::spawn(Arc::clone(&server).serve(stream));
+            }
+        });
+        let (api, lock) = (StockApi(DockerSocket::new(&path)), OfferLock::default());
+        tokio::select! {
+            result = api.set_offer(&lock, "node", Some(vec![1])) => panic!("{result:?}"),
+            () = engine.received.notified() => {}
+        }
+        let (withdrawn, ()) = tokio::join!(api.set_offer(&lock, "node", None), async {
+            tokio::time::sleep(Duration::from_millis(200)).await;
+            engine.may_store.notify_one();
+            engine.stored.notified().await;
+        });
+        withdrawn.unwrap();
+        assert!(!*engine.has_offer.lock());
     }
 }

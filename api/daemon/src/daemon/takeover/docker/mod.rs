@@ -4,6 +4,6 @@ mod api;
 mod files;
 mod raft;
 
-pub(super) use api::StockApi;
+pub(super) use api::{OfferLock, StockApi};
 pub(super) use files::StockFiles;
 pub(super) use raft::{Controller, Pause, StockManager, identify, probe};
