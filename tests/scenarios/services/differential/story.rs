@@ -106,6 +106,10 @@ impl Story {
                 self.deploy("scale up and release slowly", Some("updating"));
                 self.scale(MIN_REPLICAS);
                 self.release();
+                if self.restart == Restart::Never {
+                    // Make stock Swarm forget the removed replica. See `repair` for the reason.
+                    self.release();
+                }
             }
             2 => {
                 self.slow_release(true, "continue");
@@ -140,6 +144,8 @@ impl Story {
         match self.random.below(3) {
             0 => self.roll_back(working),
             1 => self.release(),
+            // Without restarts, stock Swarm doesn't always start a replica that is added again.
+            _ if self.restart == Restart::Never => self.release(),
             _ => {
                 self.spec = working;
                 self.scale(0);

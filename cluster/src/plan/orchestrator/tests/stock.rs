@@ -394,6 +394,19 @@ fn scaling_down_keeps_failures_until_the_next_change() {
 }
 
 #[test]
+fn scaling_up_again_starts_replicas_that_never_restart() {
+    let mut world = started(1, with_restart(replicated("web", 3), Condition::None, 0));
+    update(&mut world, "v2");
+    world.run_for(Duration::minutes(1));
+    end_first(&mut world, TaskState::Failed);
+    for replicas in [0, 3] {
+        world.scale("web", replicas);
+        world.run_for(Duration::minutes(1));
+    }
+    assert_eq!(world.running("web"), 3);
+}
+
+#[test]
 fn a_successful_run_does_not_pause_the_next_one() {
     for (condition, delay) in [(Condition::None, 0), (Condition::Any, HOUR)] {
         let mut spec = with_restart(replicated("web", 3), condition, delay);
