@@ -109,7 +109,9 @@ fn compare(stock: &Service, waxseal: &Service, step: &Step) -> Result<Outcome> {
         "stock Swarm has {expected:?}, and Waxseal has {found:?}"
     );
     // In other steps, newer tasks push failures out of the history of a random slot.
-    let had_failed = waxseal.earlier.iter().any(|task| state(task) == "failed");
+    // Waxseal keeps a failure through only one scale-down, which marks the task for removal.
+    let is_kept = |task: &Value| state(task) == "failed" && task["DesiredState"] != "remove";
+    let had_failed = waxseal.earlier.iter().any(is_kept);
     if found.running.is_empty() && had_failed && stock_failed {
         ensure!(waxseal_failed, "only stock Swarm still lists a failed task");
     }

@@ -382,6 +382,14 @@ fn scaling_down_keeps_failures_until_the_next_change() {
     world.run();
     assert_eq!(failures(&world), 0);
 
+    // A second scale-down doesn't keep them.
+    let mut world = crashed();
+    for (replicas, left) in [(1, 3), (0, 0)] {
+        world.scale("web", replicas);
+        world.run_for(Duration::minutes(1));
+        assert_eq!(failures(&world), left);
+    }
+
     // In a slot that is used again, they count toward the history limit.
     let mut world = crashed();
     world.scale("web", 1);
