@@ -9,7 +9,7 @@ use super::{
 };
 use crate::{
     objects::{
-        ExitHealth, Task, TaskState, VersionRecord,
+        ExitHealth, ReadState, Task, TaskState, VersionRecord,
         restart_policy::Condition,
         tasks::{is_job, is_wanted},
     },
@@ -70,9 +70,14 @@ impl Attempt<'_> {
 
     /// Returns true if the task's health checks have shown that the version works, so that the
     /// monitoring period no longer has to allow for them to fail. Only a Waxseal node can see that.
+    ///
+    /// A program that hasn't read the version passes its checks with the old one. A trial therefore
+    /// needs a read too, because the other replicas get the version as soon as the trial ends.
     pub(super) fn has_passed_checks(&self) -> bool {
-        report_of(self.task)
-            .is_some_and(|it| it.has_passed_checks(self.object.id, self.version.number))
+        let (task, id) = (self.task, self.object.id);
+        let is_read = || self.view.state.versions().read_state(task, id) == ReadState::Read;
+        report_of(task).is_some_and(|it| it.has_passed_checks(id, self.version.number))
+            && (!self.is_on_trial() || is_read())
     }
 
     /// Returns true if the task ended while it was being watched, and that end is still relevant.

@@ -119,28 +119,62 @@ fn checks_that_passed_before_a_program_read_its_value_dont_excuse_a_failure() ->
         docker.ok_with_input(&["secret", "create", "pw", "-"], b"right")?;
         let flags = "--secret pw --network host --replicas 2 --stop-signal KILL \
                      --health-interval 500ms --health-timeout 1h --health-cmd=:";
-        let script = "while [ ! -e /dev/shm/reload ] || busybox grep -q right /run/secrets/pw; \
-                      do busybox sleep 0.2; done; exit 1";
+        // The program reads its file only when it's told to, and then looks for the given word.
+        let script = "cd /dev/shm; while busybox sleep 0.2; do for word in *; do \
+                      [ -e $word ] || continue; busybox rm $word; \
+                      busybox grep -q $word /run/secrets/pw || exit 1; done; done";
         create(docker, "db", flags, &["bb:1", "sh", "-c", script])?;
-        eventually("both replicas run", SOON, || {
-            let replicas = say(docker, "service ls --format {{.Replicas}}")?;
-            ensure!(replicas == "2/2", "{replicas}");
-            Ok(())
-        })?;
-        // 1. The command doesn't wait hours for a read that may never come, but it warns.
+        let both_run = || {
+            eventually("both replicas run", SOON, || {
+                let replicas = say(docker, "service ls --format {{.Replicas}}")?;
+                ensure!(replicas == "2/2", "{replicas}");
+                swarm.containers("db", 2)
+            })
+        };
+        let exec = |container: &str, command: &str| {
+            let line = format!("exec {container} busybox {command}");
+            say(&swarm.engines[0].docker, &line)
+        };
+        // Waits until enough checks have passed. Returns the trial's container and the other one.
+        let start_trial = |value: &str| {
+            let ids = both_run()?.into_iter().map(|container| container.id);
+            let update = ["secret", "update", "--safe", "--timeout=15s", "pw", "-"];
+            let said = node.cli.fails_with_input(&update, value.as_bytes())?;
+            ensure!(said.contains("missing from 1 of its 2 tasks"), "{said}");
+            let (mut trial, mut other) = (Vec::new(), Vec::new());
+            for id in ids {
+                // Unlike a read, this doesn't open the file.
+                let size: usize = exec(&id, "stat -c %s /run/secrets/pw")?.parse()?;
+                if size == value.len() {
+                    &mut trial
+                } else {
+                    &mut other
+                }
+                .push(id);
+            }
+            ensure!(trial.len() == 1, "{trial:?} have the value");
+            Ok((trial.remove(0), other.remove(0)))
+        };
+        let rolls_back = || {
+            eventually("the secret is rolled back", SOON, || {
+                let history = node.cli.ok_line("secret history pw")?;
+                ensure!(history.ends_with("current"), "{history}");
+                Ok(())
+            })
+        };
+        // 1. The trial waits for the read, so a bad value breaks only one replica.
+        let (trial, other) = start_trial("mistyped")?;
+        exec(&trial, "touch /dev/shm/right")?;
+        rolls_back()?;
+        ensure!(exec(&other, "stat -c %s /run/secrets/pw")? == "5");
+        // 2. Once the trial's task has read a good value, the command doesn't wait for more reads.
+        let (trial, other) = start_trial("right again")?;
+        exec(&trial, "touch /dev/shm/right")?;
         let update = ["secret", "update", "--safe", "pw", "-"];
-        let said = node.cli.run_with_input(&update, b"wrong")?;
-        let warning = "warning: service db hasn't read version 2";
-        ensure!(said.code == 0 && said.err().contains(warning), "{said:?}");
-        // 2. A task that reads the value later and crashes still causes a rollback.
-        let container = &swarm.containers("db", 2)?[0];
-        let reload = format!("exec {} busybox touch /dev/shm/reload", container.id);
-        say(&swarm.engines[0].docker, &reload)?;
-        eventually("the secret is rolled back", SOON, || {
-            let history = node.cli.ok_line("secret history pw")?;
-            ensure!(history.ends_with("current"), "{history}");
-            Ok(())
-        })?;
+        node.cli.ok_with_input(&update, b"right again")?;
+        // 3. A task that reads the value later and crashes still causes a rollback.
+        exec(&other, "touch /dev/shm/missing")?;
+        rolls_back()?;
         docker.ok(&["swarm", "leave", "--force"])?;
         Ok(())
     })

@@ -137,6 +137,76 @@ proptest! {
         prop_assert!(!is_rejected(&simulation));
         prop_assert_eq!(holders(&simulation, "b", 2), 3);
     }
+
+    #[test]
+    fn a_bad_value_that_is_read_late_breaks_only_one_replica(
+        read_after in 0..FULL_PERIOD - 5,
+        reaction in 0..5_i64,
+        is_tracked: bool,
+    ) {
+        let mut simulation = one_service_in_place();
+        simulation.run(&update(Some(read_after + reaction)), true);
+        let node = |process: &mut Process, age| {
+            report_checks(process, age, is_tracked.then_some(read_after));
+            process.report.reads.retain(|_| is_tracked);
+        };
+        prop_assert!(wait(&mut simulation, node).is_err());
+        run_with(&mut simulation, 5, node);
+        prop_assert!(is_rejected(&simulation));
+        prop_assert!(simulation.slots.values().all(|slots| slots.len() == 1));
+    }
+}
+
+/// The monitoring period of the simulated services, including their health check.
+const FULL_PERIOD: i64 = 27;
+/// How long their programs get to react, plus the time for enough checks to pass.
+const EARLY_END: i64 = 7;
+
+fn one_service_in_place() -> Simulation {
+    let mut simulation = started(["", "pin"], in_place);
+    simulation.world.scale("b", 0);
+    simulation
+}
+
+/// Reports what a node sees if all checks pass, and the program reads its file this many seconds
+/// after a change.
+fn report_checks(process: &mut Process, age: i64, read_after: Option<i64>) {
+    let Process { task, report, .. } = process;
+    let Some((started, changed)) = task.running_since.zip(report.at) else {
+        return;
+    };
+    let elapsed = started.seconds + age - changed.seconds;
+    let read_at = read_after.filter(|seconds| elapsed >= *seconds);
+    report.reads = vec![ValueRead {
+        object_id: "pw".into(),
+        version: report.version_in_files(task, "pw"),
+        state: read_at
+            .map_or(ReadState::Unread, |_| ReadState::Read)
+            .into(),
+    }];
+    report.passed = report.versions_to_check(task);
+    report
+        .passed
+        .retain(|_| elapsed >= read_at.unwrap_or(0) + EARLY_END);
+}
+
+#[test]
+fn only_the_trial_waits_for_a_read_before_passed_checks_end_it() {
+    for (read_after, trial) in [
+        (Some(0), EARLY_END),
+        (Some(15), 15 + EARLY_END),
+        (None, FULL_PERIOD),
+    ] {
+        let mut simulation = one_service_in_place();
+        let began = simulation.world.now;
+        simulation.run(&GOOD, true);
+        let node = |process: &mut Process, age| report_checks(process, age, read_after);
+        assert_eq!(wait(&mut simulation, node), Ok(()));
+        assert_eq!(holders(&simulation, "a", 2), 3);
+        // Each order and report needs a step of the simulation.
+        let steps = (simulation.world.now - began).whole_seconds() - trial - EARLY_END;
+        assert!((0..=6).contains(&steps), "{read_after:?}: {steps}");
+    }
 }
 
 #[test]
