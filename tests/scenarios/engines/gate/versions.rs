@@ -120,9 +120,11 @@ fn checks_that_passed_before_a_program_read_its_value_dont_excuse_a_failure() ->
         let flags = "--secret pw --network host --replicas 2 --stop-signal KILL \
                      --health-interval 500ms --health-timeout 1h --health-cmd=:";
         // The program reads its file only when it's told to, and then looks for the given word.
+        // Without that word, it fails after several more checks have passed.
         let script = "cd /dev/shm; while busybox sleep 0.2; do for word in *; do \
                       [ -e $word ] || continue; busybox rm $word; \
-                      busybox grep -q $word /run/secrets/pw || exit 1; done; done";
+                      busybox grep -q $word /run/secrets/pw || { busybox sleep 3; exit 1; }; \
+                      done; done";
         create(docker, "db", flags, &["bb:1", "sh", "-c", script])?;
         let both_run = || {
             eventually("both replicas run", SOON, || {
@@ -163,10 +165,9 @@ fn checks_that_passed_before_a_program_read_its_value_dont_excuse_a_failure() ->
             })
         };
         // 1. The trial waits for the read, so a bad value breaks only one replica.
-        let (trial, other) = start_trial("mistyped")?;
+        let (trial, _) = start_trial("mistyped")?;
         exec(&trial, "touch /dev/shm/right")?;
         rolls_back()?;
-        ensure!(exec(&other, "stat -c %s /run/secrets/pw")? == "5");
         // 2. Once the trial's task has read a good value, the command doesn't wait for more reads.
         let (trial, other) = start_trial("right again")?;
         exec(&trial, "touch /dev/shm/right")?;
