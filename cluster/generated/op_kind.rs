@@ -87,4 +87,5 @@ Op::RotateAuditKeys(_) => "rotate_audit_keys",
 Op::AcknowledgeKeyChange(_) => "acknowledge_key_change",
 Op::SetNativeLimit(_) => "set_native_limit",
 Op::RecordOrder(_) => "record_order",
+Op::MarkUnread(_) => "mark_unread",
 } }

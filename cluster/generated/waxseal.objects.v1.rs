@@ -792,6 +792,10 @@ pub struct VersionHistory {
     /// Set instead of `decided_at` if the operator's last choice kept the newer data in tasks.
     #[prost(message, optional, tag = "324")]
     pub saved_at: ::core::option::Option<::prost_types::Timestamp>,
+    /// The state version of the latest deploy that supplied data. Unlike `deployed_in`, it is never
+    /// cleared. Requires feature level 19.
+    #[prost(uint64, tag = "440")]
+    pub supplied_in: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct VersionRecord {
@@ -835,6 +839,16 @@ pub struct VersionRecord {
     /// True if tasks get this version by being replaced, unless their service forbids that.
     #[prost(bool, tag = "361")]
     pub replaces_tasks: bool,
+    /// True if the version's rollout began at feature level 19 or later. Tasks must then read the
+    /// version, and new tasks don't get it once it's rejected.
+    #[prost(bool, tag = "440")]
+    pub is_enforced: bool,
+    /// True if an operator selected this version after it was created.
+    #[prost(bool, tag = "441")]
+    pub is_selected: bool,
+    /// IDs of the services that have had a task that didn't read this version in time, oldest first.
+    #[prost(string, repeated, tag = "442")]
+    pub unread_by: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// Nested message and enum types in `VersionRecord`.
 pub mod version_record {
@@ -981,6 +995,28 @@ pub struct TaskVersions {
     /// is the time that the program gets to react to a change before its health checks count.
     #[prost(uint64, tag = "400")]
     pub reaction_millis: u64,
+    /// One entry for each file that changed while the task was running. Requires feature level 19.
+    /// Omitted in messages to nodes.
+    #[prost(message, repeated, tag = "440")]
+    pub awaited_reads: ::prost::alloc::vec::Vec<AwaitedRead>,
+}
+/// Tracks whether a task has read the version that was last written to one of its files.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AwaitedRead {
+    #[prost(string, tag = "1")]
+    pub object_id: ::prost::alloc::string::String,
+    /// When the file changed, by the leader's clock.
+    #[prost(message, optional, tag = "2")]
+    pub since: ::core::option::Option<::prost_types::Timestamp>,
+    /// True if the task may have read an earlier version, which it may still be using.
+    #[prost(bool, tag = "3")]
+    pub is_required: bool,
+    /// When the node first reported a read, by the leader's clock.
+    #[prost(message, optional, tag = "4")]
+    pub read_at: ::core::option::Option<::prost_types::Timestamp>,
+    /// True once the leader has stopped waiting for the read.
+    #[prost(bool, tag = "5")]
+    pub is_overdue: bool,
 }
 /// A replica's tasks have kept failing soon after they started, and no version is the known cause.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1075,6 +1111,11 @@ pub struct VersionReport {
     /// to fail to make it unhealthy. Includes version 1. Requires feature level 18.
     #[prost(message, repeated, tag = "400")]
     pub passed: ::prost::alloc::vec::Vec<ObjectVersion>,
+    /// Sorted IDs of the secrets and configs for which the node is certain that no process opened any
+    /// earlier content of the task's file, or of a template that includes it. The node sets this list
+    /// whenever it completes an update. Requires feature level 19.
+    #[prost(string, repeated, tag = "440")]
+    pub unopened: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// Whether a task has read one version of a secret or config.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2273,6 +2314,17 @@ pub struct Service {
     pub former_stack: ::prost::alloc::string::String,
     #[prost(uint64, tag = "333")]
     pub former_stack_until: u64,
+    /// For each of the spec's secrets and configs that belong to the service's stack, the highest
+    /// version number that existed when the spec was deployed. The service doesn't get the versions
+    /// that later deploys create until it's updated too. Requires feature level 19.
+    #[prost(message, repeated, tag = "440")]
+    pub deployed: ::prost::alloc::vec::Vec<ObjectVersion>,
+    /// The same for `previous_spec`.
+    #[prost(message, repeated, tag = "441")]
+    pub previous_deployed: ::prost::alloc::vec::Vec<ObjectVersion>,
+    /// The state version at which a client's request last set `deployed`.
+    #[prost(uint64, tag = "442")]
+    pub deployed_in: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct KnownCheck {
@@ -2316,6 +2368,10 @@ pub struct TaskStatus {
     /// unhealthy container as complete if its program exits with 0 when it is stopped.
     #[prost(enumeration = "ExitHealth", tag = "320")]
     pub exit_health: i32,
+    /// Set while the task must be replaced to get a newer identity certificate: the expiration of the
+    /// last certificate that it read. Requires feature level 19.
+    #[prost(message, optional, tag = "440")]
+    pub stale_identity_expiry: ::core::option::Option<::prost_types::Timestamp>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct IpamConfig {
@@ -2889,9 +2945,13 @@ pub struct Cluster {
     /// Absent below feature level 14.
     #[prost(message, optional, tag = "310")]
     pub trust_history: ::core::option::Option<TrustHistory>,
-    /// True if new versions of secrets and configs get a safe rollout by default.
+    /// True if new versions of secrets and configs get a safe rollout by default. Ignored from feature
+    /// level 19.
     #[prost(bool, tag = "320")]
     pub safe_rollouts: bool,
+    /// True if an operator has turned off safe rollouts. Requires feature level 19.
+    #[prost(bool, tag = "440")]
+    pub immediate_rollouts: bool,
     /// The highest state version that a stored backup contains; 0 below feature level 15.
     #[prost(uint64, tag = "321")]
     pub backup_version: u64,
@@ -4733,7 +4793,7 @@ pub struct Command {
     pub time: ::core::option::Option<::prost_types::Timestamp>,
     #[prost(
         oneof = "command::Op",
-        tags = "10, 11, 12, 13, 14, 15, 16, 17, 20, 21, 22, 23, 24, 25, 30, 31, 32, 40, 41, 50, 51, 60, 61, 62, 63, 70, 80, 81, 82, 83, 90, 91, 92, 93, 94, 95, 96, 240, 97, 98, 99, 100, 101, 102, 103, 230, 231, 110, 111, 130, 220, 250, 251, 260, 261, 262, 263, 264, 265, 266, 270, 271, 272, 280, 281, 290, 291, 292, 300, 301, 302, 303, 304, 310, 320, 321, 322, 323, 340, 350, 351, 360, 361, 362, 370, 371, 380"
+        tags = "10, 11, 12, 13, 14, 15, 16, 17, 20, 21, 22, 23, 24, 25, 30, 31, 32, 40, 41, 50, 51, 60, 61, 62, 63, 70, 80, 81, 82, 83, 90, 91, 92, 93, 94, 95, 96, 240, 97, 98, 99, 100, 101, 102, 103, 230, 231, 110, 111, 130, 220, 250, 251, 260, 261, 262, 263, 264, 265, 266, 270, 271, 272, 280, 281, 290, 291, 292, 300, 301, 302, 303, 304, 310, 320, 321, 322, 323, 340, 350, 351, 360, 361, 362, 370, 371, 380, 440"
     )]
     pub op: ::core::option::Option<command::Op>,
 }
@@ -4917,6 +4977,8 @@ pub mod command {
         SetNativeLimit(super::SetNativeLimit),
         #[prost(message, tag = "380")]
         RecordOrder(super::RecordOrder),
+        #[prost(message, tag = "440")]
+        MarkUnread(super::MarkUnread),
     }
 }
 /// Clears `Cluster.key_change_unacknowledged`. The cluster object keeps its version. Requires
@@ -4946,11 +5008,25 @@ pub struct EndTrials {
     pub object_id: ::prost::alloc::string::String,
     #[prost(bool, tag = "2")]
     pub is_config: bool,
-    /// Rejected as stale unless this is the current version.
+    /// Below feature level 19, rejected as stale unless this is the current version.
     #[prost(uint64, tag = "3")]
     pub version: u64,
     #[prost(string, repeated, tag = "4")]
     pub service_ids: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+/// Records that tasks didn't read a version in time, so that they are replaced. Requires feature
+/// level 19.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MarkUnread {
+    #[prost(string, tag = "1")]
+    pub object_id: ::prost::alloc::string::String,
+    #[prost(bool, tag = "2")]
+    pub is_config: bool,
+    #[prost(uint64, tag = "3")]
+    pub version: u64,
+    /// A task is skipped if it has read the version or holds another one.
+    #[prost(string, repeated, tag = "4")]
+    pub task_ids: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// Sets `TaskVersions.image_check`, by task ID. Requires feature level 15.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -5561,6 +5637,10 @@ pub struct VersionChange {
     /// Delivers the new version by replacing tasks. Requires feature level 17.
     #[prost(bool, tag = "361")]
     pub replace: bool,
+    /// States that the earlier values no longer work, so `data` gets no trial and is never rolled back
+    /// automatically. Requires feature level 19.
+    #[prost(bool, tag = "440")]
+    pub immediate: bool,
     #[prost(oneof = "version_change::Change", tags = "4, 5, 6, 8, 210, 211, 300")]
     pub change: ::core::option::Option<version_change::Change>,
 }

@@ -58,6 +58,7 @@ impl State {
         new.last_backup_at = old.last_backup_at;
         new.backup_version = old.backup_version;
         new.safe_rollouts = old.safe_rollouts;
+        new.immediate_rollouts = old.immediate_rollouts;
         new.native_limit = old.native_limit;
         new.key_change_unacknowledged = unlock_key::is_unacknowledged(Some(old), &new);
         new.history_gap = old.history_gap;

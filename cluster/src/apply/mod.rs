@@ -166,6 +166,7 @@ impl State {
             Op::SetSecretRollout(op) => self.set_secret_rollout(op),
             Op::SetNativeLimit(op) => self.set_native_limit(op),
             Op::EndTrials(op) => self.end_trials(&op),
+            Op::MarkUnread(op) => self.mark_unread(&op),
             Op::RecordImageChecks(op) => Ok(self.record_image_checks(op)),
             Op::SetUnsavedValues(op) => Ok(self.set_unsaved_values(&op, stamp)),
             Op::RequireValueCheck(op) => Ok(self.check_values_of(&op, stamp)),

@@ -2,13 +2,17 @@
 
 use std::collections::BTreeSet;
 
+use waxseal_secrets::Kind;
+
 use super::Effect;
 use crate::{
-    PayloadId, Refusal, State,
+    Change, PayloadId, Refusal, State, held_version,
     objects::{
-        Cluster, Config, EndTrials, KnownCheck, RecordImageChecks, Secret, Service,
-        SetSecretRollout, Task, VersionHistory, version_record::Rollout,
+        Cluster, Config, EndTrials, KnownCheck, MarkUnread, RecordImageChecks, Secret, Service,
+        SetSecretRollout, Task, VersionHistory, VersionRecord, version_record::Rollout,
     },
+    state::history::kind_of,
+    versions::lacks_read,
 };
 
 /// Maximum number of image lookups that a service remembers.
@@ -18,12 +22,24 @@ impl State {
     pub(super) fn set_secret_rollout(&mut self, op: SetSecretRollout) -> Result<Effect, Refusal> {
         let mut new = Cluster::clone(self.cluster().ok_or(Refusal::Stale)?);
         new.safe_rollouts = op.safe;
+        new.immediate_rollouts = !op.safe && self.enforces_versions();
         Ok(self.set_cluster(new).into())
+    }
+
+    /// Returns true if new versions of secrets and configs get a safe rollout by default.
+    pub fn has_safe_rollouts(&self) -> bool {
+        self.cluster().is_some_and(|cluster| {
+            if self.enforces_versions() {
+                !cluster.immediate_rollouts
+            } else {
+                cluster.safe_rollouts
+            }
+        })
     }
 
     /// Returns how a version is rolled out unless its author requests a safe rollout.
     pub(super) fn default_rollout(&self) -> Rollout {
-        if self.cluster().is_some_and(|cluster| cluster.safe_rollouts) {
+        if self.has_safe_rollouts() {
             Rollout::SafeByDefault
         } else {
             Rollout::Immediate
@@ -85,25 +101,69 @@ impl State {
         }
     }
 
-    /// Keeps the object's version, so that a deploy or a refresh in progress doesn't become stale.
+    /// Keeps each task's `meta`, because the planner uses the time of its last change.
+    pub(super) fn mark_unread(&mut self, op: &MarkUnread) -> Result<Effect, Refusal> {
+        let (mut effect, mut services) = (Effect::default(), Vec::new());
+        let object = PayloadId::new(kind_of(op.is_config), &op.object_id);
+        let history = self.history(object).ok_or(Refusal::Stale)?;
+        history.version(op.version).ok_or(Refusal::Stale)?;
+        for id in &op.task_ids {
+            let task = self.task(id).filter(|task| {
+                held_version(task, object.id) == op.version && lacks_read(task, object.id)
+            });
+            let Some(mut task) = task.map(|task| Task::clone(task)) else {
+                effect.skipped += 1;
+                continue;
+            };
+            for read in &mut task.contents.get_or_insert_default().awaited_reads {
+                read.is_overdue |= read.object_id == object.id;
+            }
+            if !services.contains(&task.service_id) {
+                services.push(task.service_id.clone());
+            }
+            effect.changes.push(self.set_task(id, Some(task)));
+        }
+        let change = self.edit_version(object, op.version, |version| {
+            services.retain(|id| !version.unread_by.contains(id));
+            version.unread_by.append(&mut services);
+        });
+        effect.changes.push(change?);
+        Ok(effect)
+    }
+
     pub(super) fn end_trials(&mut self, op: &EndTrials) -> Result<Effect, Refusal> {
-        let end = |history: Option<&mut VersionHistory>| {
-            let current = history.and_then(VersionHistory::current_mut);
-            let current = current
-                .filter(|version| version.number == op.version)
-                .ok_or(Refusal::Stale)?;
-            current.trials.retain(|id| !op.service_ids.contains(id));
-            Ok::<_, Refusal>(())
+        let object = PayloadId::new(kind_of(op.is_config), &op.object_id);
+        if !self.enforces_versions() && op.version != self.current_version(object) {
+            return Err(Refusal::Stale);
+        }
+        let change = self.edit_version(object, op.version, |version| {
+            version.trials.retain(|id| !op.service_ids.contains(id));
+        });
+        Ok(change?.into())
+    }
+
+    /// Keeps the object's `meta`, so that a deploy or a refresh in progress doesn't become stale.
+    fn edit_version(
+        &mut self,
+        object: PayloadId<'_>,
+        number: u64,
+        edit: impl FnOnce(&mut VersionRecord),
+    ) -> Result<Change, Refusal> {
+        let edit = |history: Option<&mut VersionHistory>| {
+            let version = history.and_then(|history| history.version_mut(number));
+            version.map(edit).ok_or(Refusal::Stale)
         };
-        let id = &op.object_id;
-        Ok(if op.is_config {
-            let mut config = Config::clone(self.config(id).ok_or(Refusal::Stale)?);
-            end(config.history.as_deref_mut())?;
-            self.set_config(id, Some(config)).into()
-        } else {
-            let mut secret = Secret::clone(self.secret(id).ok_or(Refusal::Stale)?);
-            end(secret.history.as_deref_mut())?;
-            self.set_secret(secret, None).into()
+        Ok(match object.kind {
+            Kind::Config => {
+                let mut config = Config::clone(self.config(object.id).ok_or(Refusal::Stale)?);
+                edit(config.history.as_deref_mut())?;
+                self.set_config(object.id, Some(config))
+            }
+            Kind::Secret => {
+                let mut secret = Secret::clone(self.secret(object.id).ok_or(Refusal::Stale)?);
+                edit(secret.history.as_deref_mut())?;
+                self.set_secret(secret, None)
+            }
         })
     }
 }

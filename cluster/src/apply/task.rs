@@ -277,6 +277,10 @@ pub fn bound_task_status(status: &mut TaskStatus) {
         for read in &mut contents.reads {
             truncate_text(&mut read.object_id, MAX_CONTAINER_ID_BYTES);
         }
+        contents.unopened.truncate(MAX_HELD_VERSIONS);
+        for id in &mut contents.unopened {
+            truncate_text(id, MAX_CONTAINER_ID_BYTES);
+        }
         for held in [&mut contents.held, &mut contents.arriving]
             .into_iter()
             .flatten()

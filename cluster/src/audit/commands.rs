@@ -257,7 +257,7 @@ impl Entries {
             Op::RetireKeys(op) => _ = self.add("keys.retire").text("cause", if op.compromised { "compromised" } else { "routine" }),
             Op::DismissExposure(_) => _ = self.add("keys.dismiss"),
             // The secrets that these commands deliver are derived from the changed tasks.
-            Op::ChangeTasks(_) | Op::ReportTasks(_) | Op::OrderVersions(_) => {}
+            Op::ChangeTasks(_) | Op::ReportTasks(_) | Op::OrderVersions(_) | Op::MarkUnread(_) => {}
             // Progress reports, and steps that the managers take as part of a recorded change.
             Op::UpdateService(_) | Op::RequestCertificate(_) | Op::MarkForRenewal(_)
             | Op::Bootstrap(_) | Op::ObserveNodes(_) | Op::ReturnReservations(_) | Op::NoteSigner(_)

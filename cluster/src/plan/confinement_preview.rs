@@ -147,7 +147,8 @@ impl Facts {
                 id: _, meta: _, endpoint: _, update_status: _, pending_delete: _, job_status: _,
                 spec_changed: _, previous_spec_changed: _, known_checks: _,
                 // Only a deploy sets these.
-                former_stack: _, former_stack_until: _,
+                former_stack: _, former_stack_until: _, deployed: _, previous_deployed: _,
+                deployed_in: _,
             } = &**service;
             spec.iter().for_each(|spec| facts.service(state, spec));
         }

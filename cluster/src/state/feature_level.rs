@@ -22,7 +22,7 @@ use crate::{
 
 /// The highest feature level that this binary supports. `docs/concepts/feature-levels.md` lists
 /// what each release added.
-pub const FEATURE_LEVEL: u32 = 18;
+pub const FEATURE_LEVEL: u32 = 19;
 
 /// Minimum level for certificate records and limited join tokens.
 pub const RECORDS_LEVEL: u32 = 3;
@@ -129,6 +129,9 @@ pub const RELEASE_0_4_LEVEL: u32 = 17;
 /// Minimum level for everything that Waxseal 0.5.0 adds to the state or changes in `apply`.
 pub const RELEASE_0_5_LEVEL: u32 = 18;
 
+/// Minimum level for everything that Waxseal 0.6.0 adds to the state or changes in `apply`.
+pub const RELEASE_0_6_LEVEL: u32 = 19;
+
 /// The level assumed for Waxseal nodes that don't report one.
 const DEFAULT_LEVEL: u32 = 1;
 /// Prefix of the plugin name that reports a node's feature level.
@@ -164,7 +167,9 @@ impl crate::objects::ChangeVersions {
     /// Returns the feature level that these changes need, and what they need it for.
     pub fn required_level(&self) -> (u32, &'static str) {
         let changes = || self.changes.iter();
-        if changes().any(|change| change.replace) {
+        if changes().any(|change| change.immediate) {
+            (RELEASE_0_6_LEVEL, "an immediate update")
+        } else if changes().any(|change| change.replace) {
             (RELEASE_0_4_LEVEL, "replacing tasks to deliver a version")
         } else if changes().any(|change| change.keep_newer) {
             (VARIABLES_LEVEL, "keeping the newer data in tasks")
@@ -198,6 +203,7 @@ impl Op {
             Op::SetSecretRollout(_) | Op::EndTrials(_) | Op::RecordImageChecks(_) => {
                 (SAFE_SECRETS_LEVEL, "a safe rollout")
             }
+            Op::MarkUnread(_) => (RELEASE_0_6_LEVEL, "replacing tasks that don't read a value"),
             Op::ChangeVersions(op) => op.required_level(),
             Op::SetUnsavedValues(_) => (SAFE_SECRETS_LEVEL, "checking a node's unsaved values"),
             Op::OrderVersions(_) => (VERSIONS_LEVEL, "changing the data of a secret or config"),
@@ -393,12 +399,13 @@ mod tests {
     #[test]
     fn a_new_level_needs_a_new_version() {
         // Add a row for each version. Never change the row of a released version.
-        const RELEASES: [(&str, u32); 5] = [
+        const RELEASES: [(&str, u32); 6] = [
             ("0.1.0", 5),
             ("0.2.0", 9),
             ("0.3.0", 16),
             ("0.4.0", 17),
             ("0.5.0", 18),
+            ("0.6.0", 19),
         ];
         for pair in RELEASES[2..].windows(2) {
             assert!(

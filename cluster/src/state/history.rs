@@ -13,7 +13,7 @@ use crate::{
         version_record::Rollout,
     },
     state::{
-        feature_level::{RELEASE_0_4_LEVEL, VERSION_HISTORY_LEVEL},
+        feature_level::{RELEASE_0_4_LEVEL, RELEASE_0_6_LEVEL, VERSION_HISTORY_LEVEL},
         meta::Stamp,
     },
 };
@@ -43,13 +43,18 @@ pub(crate) fn drops_versions(old: Option<&VersionHistory>, new: Option<&VersionH
     )
 }
 
+/// Converts the `is_config` field of a command.
+pub(crate) fn kind_of(is_config: bool) -> Kind {
+    if is_config {
+        Kind::Config
+    } else {
+        Kind::Secret
+    }
+}
+
 impl VersionChange {
     pub(crate) fn kind(&self) -> Kind {
-        if self.is_config {
-            Kind::Config
-        } else {
-            Kind::Secret
-        }
+        kind_of(self.is_config)
     }
 }
 
@@ -84,10 +89,12 @@ impl VersionHistory {
         self.version(self.current)
     }
 
+    pub(crate) fn version_mut(&mut self, number: u64) -> Option<&mut VersionRecord> {
+        self.versions.iter_mut().find(|kept| kept.number == number)
+    }
+
     pub(crate) fn current_mut(&mut self) -> Option<&mut VersionRecord> {
-        self.versions
-            .iter_mut()
-            .find(|kept| kept.number == self.current)
+        self.version_mut(self.current)
     }
 
     pub(crate) fn is_rejected(&self, number: u64) -> bool {
@@ -233,6 +240,11 @@ impl State {
             }],
             ..VersionHistory::default()
         })
+    }
+
+    /// Returns true if all managers apply the rollout rules that feature level 19 added.
+    pub fn enforces_versions(&self) -> bool {
+        self.feature_level() >= RELEASE_0_6_LEVEL
     }
 
     /// Returns true if all managers record the rollout fields that feature level 17 added.

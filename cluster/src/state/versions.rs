@@ -5,15 +5,17 @@ use std::{
     sync::Arc,
 };
 
+use subtle::ConstantTimeEq;
 use waxseal_secrets::{Kind, check_payload};
 use zeroize::Zeroizing;
 
 use crate::{
     PayloadId, Refusal,
     objects::{
-        ChangeVersions, EarlierVersion, Task, templates::check_payload_template,
-        version_change::Change,
+        ChangeVersions, EarlierVersion, Task, VersionRecord, names::name_of,
+        templates::check_payload_template, version_change::Change,
     },
+    shell_word,
     state::{State, history::current_version, index::User, secrecy::cipher::PayloadCipher},
 };
 
@@ -130,7 +132,10 @@ impl State {
         for change in &op.changes {
             let object = PayloadId::new(change.kind(), &change.object_id);
             match &change.change {
-                Some(Change::Data(data)) => self.check_new_data(object, data)?,
+                Some(Change::Data(data)) => {
+                    self.check_new_data(object, data)?;
+                    self.check_not_rejected(object, data)?;
+                }
                 // The version may predate the service that uses the secret as a variable.
                 Some(Change::Rollback(number)) if object.kind == Kind::Secret => {
                     let default = || self.history(object)?.rollback_target();
@@ -157,6 +162,37 @@ impl State {
         }
         let templating = self.payload(object).and_then(|payload| payload.templating);
         check_payload_template(object.kind, templating, data)
+    }
+
+    /// Checks that an operator doesn't send data that has already been rejected, as a script that
+    /// runs again would.
+    ///
+    /// # Errors
+    /// Returns [`Refusal::Precondition`] if only rejected versions have this data.
+    pub fn check_not_rejected(&self, object: PayloadId<'_>, data: &[u8]) -> Result<(), Refusal> {
+        let versions = self.history(object).into_iter().flat_map(|it| &it.versions);
+        let mut same = versions.filter(|version| self.has_data(object, version.number, data));
+        let newest = same.clone().next_back();
+        let Some(rejected) = newest.filter(|_| same.all(VersionRecord::is_rejected)) else {
+            return Ok(());
+        };
+        let (kind, number) = (object.kind, rejected.number);
+        let name = name_of(self.payload_annotations(object));
+        Err(Refusal::precondition(format!(
+            "this data was already rejected as version {number} of {kind} {name}, so nothing was \
+             changed"
+        ))
+        .hint(format!(
+            "run `waxseal {kind} history {0}` to see why; to deliver the data anyway, run `waxseal \
+             {kind} rollback {0} --to {number}`",
+            shell_word(name)
+        )))
+    }
+
+    /// Compares data with a retained version in constant time.
+    pub(crate) fn has_data(&self, object: PayloadId<'_>, version: u64, data: &[u8]) -> bool {
+        let stored = self.version_data(object, version);
+        stored.is_some_and(|stored| stored.as_slice().ct_eq(data).into())
     }
 
     /// Returns a version's size in bytes without opening it, or `None` if it wasn't retained.

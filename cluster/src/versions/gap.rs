@@ -127,6 +127,7 @@ impl Versions<'_> {
             let order = task.contents.get_or_insert_default();
             (order.changed, order.check) = (changed, check);
             (order.received, order.image_check, order.failures) = (Vec::new(), None, None);
+            order.awaited_reads.clear();
             order.wants_health_check = is_safe;
             let service = self.state.service(&task.service_id);
             if let Some(service) = service.filter(|_| is_safe && self.records_passed_checks()) {

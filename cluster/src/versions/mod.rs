@@ -53,6 +53,7 @@ pub use orders::{
 };
 pub(crate) use orders::{order_number, version_in};
 pub(crate) use policy::{has_label, parse_labels, policy_of, update_monitor};
+pub use reads::lacks_read;
 pub(crate) use received::{held_versions, last_received_change};
 pub(crate) use rejection::ROLLED_BACK;
 pub(crate) use supplied::Supplied;

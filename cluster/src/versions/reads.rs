@@ -3,9 +3,23 @@
 use super::{Versions, held_version, objects_of, report_of};
 use crate::{
     PayloadId, RELEASE_0_4_LEVEL,
-    objects::{NodeState, ReadState, Task, TaskStatus, VersionReport, nodes::node_state},
+    objects::{
+        AwaitedRead, NodeState, ReadState, Task, TaskStatus, VersionReport, nodes::node_state,
+    },
     state::feature_level::reported_feature_level,
 };
+
+/// Returns what the managers know about reads of a file that changed while the task was running.
+pub(crate) fn awaited_read<'a>(task: &'a Task, object_id: &str) -> Option<&'a AwaitedRead> {
+    let mut reads = task.contents().awaited_reads.iter();
+    reads.find(|read| read.object_id == object_id)
+}
+
+/// Returns true if a task may have read an earlier version, and its node has seen no read of the
+/// version that the task holds.
+pub fn lacks_read(task: &Task, object_id: &str) -> bool {
+    awaited_read(task, object_id).is_some_and(|read| read.is_required && read.read_at.is_none())
+}
 
 impl Versions<'_> {
     /// Returns whether a task has read the version of a secret or config that it holds.
@@ -43,6 +57,10 @@ impl Versions<'_> {
         reads.retain(|read| is_stored && is_known(&read.object_id));
         reads.sort_by(|one, other| one.object_id.cmp(&other.object_id));
         reads.dedup_by(|one, other| one.object_id == other.object_id);
+        let unopened = &mut report.unopened;
+        unopened.retain(|id| self.state.enforces_versions() && is_known(id));
+        unopened.sort();
+        unopened.dedup();
     }
 
     /// Returns true if two statuses are the same except for their reads.

@@ -87,6 +87,9 @@ impl Versions<'_> {
         if !has_cause {
             status.exit_health = 0;
         }
+        if !self.state.enforces_versions() {
+            status.stale_identity_expiry = None;
+        }
         let Some(report) = &mut status.contents else {
             return;
         };

@@ -128,8 +128,7 @@ impl State {
     }
 
     pub(crate) fn is_current_data(&self, object: PayloadId<'_>, data: &[u8]) -> bool {
-        let current = self.version_data(object, self.current_version(object));
-        current.is_some_and(|current| current.as_slice().ct_eq(data).into())
+        self.has_data(object, self.current_version(object), data)
     }
 
     /// Compares data with the last data that was supplied for this object.

@@ -118,9 +118,7 @@ pub(crate) fn routes() -> Routes {
 }
 
 async fn default_rollout(State(api): State<ApiState>) -> Result<Response, Problem> {
-    let safe = api
-        .read(|state| state.cluster().is_some_and(|cluster| cluster.safe_rollouts))
-        .await?;
+    let safe = api.read(ClusterState::has_safe_rollouts).await?;
     Ok(respond::ok(&SecretRollout { safe: Some(safe) })?)
 }
 

@@ -146,7 +146,7 @@ impl<'a> ServiceView<'a> {
         let updated_at = self.service.meta().updated_at;
         let is_recent = (updated_at.zip(state.last_time()))
             .is_some_and(|(at, now)| now.seconds - at.seconds <= DEPLOY_WAIT_SECS);
-        let is_safe = state.cluster().is_some_and(|cluster| cluster.safe_rollouts);
+        let is_safe = state.has_safe_rollouts();
         let all = (is_recent && is_safe).then(|| state.versioned());
         all.into_iter().flatten().filter_map(move |object| {
             let history = state.history(object);
