@@ -128,6 +128,10 @@ pub struct TaskVersion {
     /// or keeps failing for another reason.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub skipped: bool,
+    /// True if the task doesn't have to use the current version for a rollout to succeed, because
+    /// it belongs to a job, or its policy is `pin` or `inplace`.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub exempt: bool,
     /// Whether the reload signal was sent.
     pub signal: String,
     /// Whether the task has read the version in its files.

@@ -45,6 +45,7 @@ pub(super) fn task_version(
         since: timestamp_text(since.as_ref()),
         pending: delivery.is_pending() || ignores_certificate,
         skipped: exclusion(state, task, object, now).is_some(),
+        exempt: false,
         monitoring_secs: monitoring_left(state, task, object, now).map(|left| {
             left.whole_seconds().unsigned_abs() + u64::from(left.subsec_nanoseconds() > 0)
         }),
