@@ -60,6 +60,14 @@ const LIVE_FIELDS: &[(&str, &str)] = &[
 /// The list that gets a new entry when a manager opens its directory.
 const UNLOCKS: &str = "/waxseal/v1/unlocks";
 
+/// The secrets whose second version was rejected. Each name ends with the failure action.
+const REJECTED: [&str; 4] = [
+    "snapshot-pause",
+    "snapshot-rollback",
+    "log-pause",
+    "log-rollback",
+];
+
 /// The routes whose objects a restore keeps. It replaces the managers, the tokens, and the keys.
 const RESTORED_ROUTES: [&str; 10] = [
     "/configs",
@@ -104,6 +112,12 @@ fn the_directories_of_47da60b9_open_completely() -> Result<()> {
     directories_open("47da60b9")
 }
 
+#[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
+fn the_directories_of_6798e580_open_completely() -> Result<()> {
+    directories_open("6798e580")
+}
+
 /// The earlier release couldn't create backups.
 #[test]
 #[ignore = "needs root and Docker Engine; run tests/run"]
@@ -127,6 +141,12 @@ fn a_backup_of_b1ebaf7_is_restored_completely() -> Result<()> {
 #[ignore = "needs root and Docker Engine; run tests/run"]
 fn a_backup_of_47da60b9_is_restored_completely() -> Result<()> {
     backup_is_restored("47da60b9")
+}
+
+#[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
+fn a_backup_of_6798e580_is_restored_completely() -> Result<()> {
+    backup_is_restored("6798e580")
 }
 
 fn backup_is_restored(release: &str) -> Result<()> {
@@ -156,6 +176,7 @@ fn backup_is_restored(release: &str) -> Result<()> {
         manager.engine.call("POST", approve, None)?.expect(200)?;
         let worker = recording.start_worker(&manager)?;
         recording.sealed_file_opens(&manager)?;
+        recording.rejected_data_is_refused(&manager)?;
         features::work(&manager, "log-binary")?;
         stop_tasks(&manager, &worker)
     })
@@ -192,6 +213,7 @@ fn directories_open(release: &str) -> Result<()> {
         }
         settled(&[&first, &second, &third].map(|node| node.engine.clone()))?;
         recording.sealed_file_opens(&third)?;
+        recording.rejected_data_is_refused(&third)?;
         recording.audit_log_continues(&third)?;
         features::work(&third, "log-binary")?;
         stop_tasks(&first, &worker)
@@ -326,6 +348,19 @@ impl<'a> Recording<'a> {
         })
     }
 
+    /// Verifies that the recorded rejections, if there are any, still apply to their data.
+    fn rejected_data_is_refused(&self, manager: &Waxseal) -> Result<()> {
+        for name in REJECTED {
+            let versions = format!("/waxseal/v1/secrets/{name}/versions");
+            if self.api.contains_key(&versions) {
+                let update = ["secret", "update", name, "-"];
+                let said = manager.cli.fails_with_input(&update, b"bad")?;
+                ensure!(said.contains("already rejected as version 2"), "{said}");
+            }
+        }
+        Ok(())
+    }
+
     /// Verifies the recorded audit log, if there is one, and that today's log has all its records.
     fn audit_log_continues(&self, manager: &Waxseal) -> Result<()> {
         let path = |name| self.dir.join(name).display().to_string();
@@ -389,7 +424,7 @@ impl<'a> Recording<'a> {
 /// Rolls a secret back to each version that the recording replaced.
 fn earlier_versions_are_intact(manager: &Waxseal, set: &str) -> Result<()> {
     for (version, data) in [(1, "first"), (2, "second")] {
-        let rollback = format!("secret rollback --to {version} {set}-text");
+        let rollback = format!("secret rollback --detach --to {version} {set}-text");
         manager.cli.ok_line(&rollback)?;
         eventually(format!("{set}-reader has version {version}"), SOON, || {
             let files = task_files(manager, &format!("{set}-reader"))?;

@@ -62,6 +62,12 @@ fn managers_of_47da60b9_are_upgraded_under_load() -> Result<()> {
     upgrade("47da60b9", 17)
 }
 
+#[test]
+#[ignore = "needs root, Docker Engine, and tests/install/releases; run tests/run --long"]
+fn managers_of_6798e580_are_upgraded_under_load() -> Result<()> {
+    upgrade("6798e580", 18)
+}
+
 fn upgrade(release: &str, old_level: u32) -> Result<()> {
     scenario("upgrade", |scene| {
         let mut cluster = Cluster::start(scene, release, old_level)?;
