@@ -4501,7 +4501,8 @@ pub struct SetSecretKeys {
     #[prost(message, optional, tag = "1")]
     pub keys: ::core::option::Option<SecretKeys>,
 }
-/// The generated values or the certificate of a secret that was removed.
+/// The generated values or the certificate of a removed secret, or the versions of a stack's removed
+/// secret or config whose value differed from the data that the stack supplied.
 #[derive(Clone, PartialEq, ::prost::Message)]
 #[prost(skip_debug)]
 pub struct RetainedValue {
@@ -4530,8 +4531,17 @@ pub struct RetainedValue {
     /// Set if `data` is a certificate instead of a generated value. Requires feature level 17.
     #[prost(message, optional, tag = "9")]
     pub certificate: ::core::option::Option<AcmeCertificate>,
+    /// The state version of the removal if this is an overridden value, and otherwise 0. `earlier`
+    /// then also has the digest of the supplied data, if there is one. This field and the following
+    /// ones require feature level 19.
+    #[prost(uint64, tag = "10")]
+    pub removed_in: u64,
+    #[prost(bool, tag = "11")]
+    pub is_config: bool,
+    #[prost(bool, tag = "12")]
+    pub is_template: bool,
 }
-/// Erases the value that is retained under a name.
+/// Erases the values that are retained under a name.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PurgeSecret {
     #[prost(string, tag = "1")]
@@ -4539,9 +4549,12 @@ pub struct PurgeSecret {
     /// If set, this secret is removed too, and its value isn't retained.
     #[prost(string, tag = "2")]
     pub secret_id: ::prost::alloc::string::String,
-    /// Rejected as stale unless the retention period has ended.
+    /// Erases only the values whose retention period has ended. Rejected as stale if there are none.
     #[prost(bool, tag = "3")]
     pub only_if_expired: bool,
+    /// Erases the values of removed configs instead. Requires feature level 19.
+    #[prost(bool, tag = "4")]
+    pub is_config: bool,
 }
 /// What the leader knows about the refreshes of one secret. It is kept only in memory.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -5335,7 +5348,7 @@ pub struct ImportSecrets {
     #[prost(message, optional, tag = "2")]
     pub updated: ::core::option::Option<ChangeVersions>,
 }
-/// From feature level 13 on, this retains the value of a generated secret.
+/// From feature level 13 on, this retains the values that only the cluster has.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RemoveSecret {
     #[prost(string, tag = "1")]

@@ -5,6 +5,7 @@ use crate::{
     access::{Grant, Owned, owner_of, role_name},
     objects::{Actor, Role, command::Op, names},
     shell_word,
+    state::history::kind_of,
 };
 
 impl State {
@@ -46,7 +47,9 @@ impl State {
             }
             Op::UpdateSecret(op) => secret(&op.secret_id),
             Op::RemoveSecret(op) => secret(&op.secret_id),
-            Op::PurgeSecret(op) if op.secret_id.is_empty() => grant.check_name("secret", &op.name),
+            Op::PurgeSecret(op) if op.secret_id.is_empty() => {
+                grant.check_name(kind_of(op.is_config).as_str(), &op.name)
+            }
             Op::PurgeSecret(op) => secret(&op.secret_id).and(grant.check_name("secret", &op.name)),
             Op::ImportSecrets(op) => {
                 let mut created = op.created.iter();

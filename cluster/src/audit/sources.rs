@@ -6,11 +6,12 @@ use super::{
     line::Fields,
 };
 use crate::{
-    State,
+    PayloadId, State,
     objects::{
-        ImportSecrets, PurgeSecret, Secret, SecretKeys, SecretOrigin, SecretSource, SourceGrant,
-        names::secret_name,
+        Config, ImportSecrets, PurgeSecret, Secret, SecretKeys, SecretOrigin, SecretSource,
+        SourceGrant,
     },
+    state::history::kind_of,
 };
 
 impl Entries {
@@ -18,7 +19,7 @@ impl Entries {
         let id = secret.map_or("", |secret| &secret.id);
         let fields = self.change(state, "secret.create", Object::Secret, id);
         let is_retained = |secret: &Secret| {
-            secret.uses_generate() && state.retained_generated(secret_name(secret)).is_some()
+            state.retained_for_secret(secret).is_some()
                 || state.retained_certificate(secret).is_some()
         };
         if secret.is_some_and(is_retained) {
@@ -30,7 +31,23 @@ impl Entries {
         let fields = self.change(state, "secret.remove", Object::Secret, id);
         if state.secret(id).is_some_and(|secret| {
             secret.has_generated_values() || state.certificate_to_retain(secret).is_some()
-        }) {
+        }) || state.is_overridden(PayloadId::secret(id))
+        {
+            fields.text("retained_value", "kept");
+        }
+    }
+
+    pub(super) fn add_new_config(&mut self, state: &State, config: Option<&Config>) {
+        let id = config.map_or("", |config| &config.id);
+        let fields = self.change(state, "config.create", Object::Config, id);
+        if config.is_some_and(|config| state.retained_for_config(config).is_some()) {
+            fields.text("retained_value", "reused");
+        }
+    }
+
+    pub(super) fn add_removed_config(&mut self, state: &State, id: &str) {
+        let fields = self.change(state, "config.remove", Object::Config, id);
+        if state.is_overridden(PayloadId::config(id)) {
             fields.text("retained_value", "kept");
         }
     }
@@ -43,8 +60,13 @@ impl Entries {
     }
 
     pub(super) fn add_purge(&mut self, op: &PurgeSecret) {
-        self.add("secret.purge")
-            .text("secret", &op.name)
+        let action = if op.is_config {
+            "config.purge"
+        } else {
+            "secret.purge"
+        };
+        self.add(action)
+            .text(kind_of(op.is_config).as_str(), &op.name)
             .text("secret_id", &op.secret_id)
             .text("cause", if op.only_if_expired { "expired" } else { "" });
     }

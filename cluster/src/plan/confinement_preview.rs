@@ -166,7 +166,7 @@ impl Facts {
             facts.policy(state, "config", config_name(config), policy.as_deref());
         }
         for value in retained.values() {
-            facts.policy(state, "removed secret", &value.name, value.policy.as_deref());
+            facts.policy(state, value.noun(), &value.name, value.policy.as_deref());
         }
         for source in sources.values() {
             let SecretSource {

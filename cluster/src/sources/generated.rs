@@ -1,6 +1,7 @@
 //! Generated values, their rotation schedule, and their retention after removal.
 
 use prost_types::Timestamp;
+use waxseal_secrets::Kind;
 use zeroize::Zeroizing;
 
 use crate::{
@@ -18,14 +19,20 @@ const BASE64: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz
 /// A retained value, without its data.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct RetainedName<'a> {
-    /// The name of the removed secret.
+    /// Whether a secret or a config was removed.
+    pub kind: Kind,
+    /// The name of the removed object.
     pub name: &'a str,
-    /// When the secret was removed.
+    /// The object's stack label, or an empty string.
+    pub stack: &'a str,
+    /// When the object was removed.
     pub removed_at: Timestamp,
     /// When the value is erased, in seconds since the Unix epoch.
     pub until: i64,
     /// False for a certificate, which the cluster can get again.
     pub is_only_copy: bool,
+    /// True if the value had replaced the data that its stack supplied.
+    pub is_overridden: bool,
 }
 
 impl GeneratedValue {
@@ -88,19 +95,37 @@ impl State {
     /// Returns the retained values, ordered by name.
     pub fn retained_values(&self) -> impl Iterator<Item = RetainedName<'_>> {
         self.sources.retained.values().map(|retained| RetainedName {
+            kind: retained.kind,
             name: &retained.name,
+            stack: &retained.stack,
             removed_at: retained.removed_at,
             until: self.retained_until(retained.removed_at),
             is_only_copy: retained.certificate.is_none(),
+            is_overridden: retained.is_overridden(),
         })
     }
 
+    /// Returns the values that are retained under a name, with the overridden ones last, in the
+    /// order of their removal.
+    pub(crate) fn retained_under(
+        &self,
+        kind: Kind,
+        name: &str,
+    ) -> impl DoubleEndedIterator<Item = &Retained> + use<'_> {
+        let name = name.to_ascii_lowercase();
+        let all = (self.sources.retained).range((name.clone(), 0)..=(name, u64::MAX));
+        all.map(|(_, retained)| retained)
+            .filter(move |retained| retained.kind == kind)
+    }
+
+    /// Returns the generated value or the certificate that is retained under a name.
     pub(crate) fn retained(&self, name: &str) -> Option<&Retained> {
-        self.sources.retained.get(&name.to_ascii_lowercase())
+        self.retained_under(Kind::Secret, name)
+            .find(|retained| !retained.is_overridden())
     }
 
     pub(crate) fn retained_generated(&self, name: &str) -> Option<&Retained> {
         self.retained(name)
-            .filter(|retained| retained.certificate.is_none())
+            .filter(|retained| retained.is_generated())
     }
 }

@@ -15,6 +15,9 @@ mod keys;
 mod model;
 mod only_copy;
 mod origin;
+mod overridden;
+#[cfg(test)]
+mod overridden_tests;
 mod reuse;
 mod revision;
 mod source;

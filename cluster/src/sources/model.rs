@@ -7,10 +7,13 @@
 //! 3. No value is supplied without a grant.
 //! 4. A generated value is lost only by a purge, a prune, or after its retention period, whatever
 //!    the secret's driver is now. It is reported for as long as no backup contains it.
-//! 5. Snapshots preserve all of this.
+//! 5. Removing and deploying an overridden secret has the same result as deploying it, unless its
+//!    value was purged or has expired. Nothing else is retained.
+//! 6. Snapshots preserve all of this.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    mem::take,
     sync::Arc,
 };
 
@@ -18,7 +21,7 @@ use proptest::{collection::vec, prelude::*};
 
 use super::{Comparison, RETENTION_SECS, tests::*};
 use crate::{
-    Applied, Refusal, State,
+    Applied, PayloadId, Refusal, State,
     objects::{
         ChangeVersions, OriginChange, Secret, SecretOrigin, SecretSpec, UpdateSecret, command::Op,
         version_change::Change,
@@ -101,6 +104,8 @@ struct World {
     expected: Option<Expected>,
     /// The retained value, and when it expires.
     retained: Option<(Vec<u8>, i64)>,
+    /// The removed secrets whose values were overridden, and when they expire. Oldest first.
+    overridden: Vec<(Expected, i64)>,
     /// The secret and the store's value when each unfinished fetch started.
     fetches: Vec<(Arc<Secret>, u8)>,
     /// The generated values that must still exist, and when each was first seen.
@@ -142,10 +147,16 @@ impl World {
             }
             assert_eq!(self.run(op).is_ok(), is_allowed);
             let retained = self.retained.take_if(|_| supplier == Supplier::Generator);
+            let mut value = retained.map(|(value, _)| value);
+            if let Some((old, _)) = self.overridden.pop_if(|_| is_allowed && value.is_none()) {
+                assert!(self.stored_values().contains(&old.value), "5");
+                let is_unchanged = supplier == Supplier::Generator || old.last_supplied == data;
+                value = is_unchanged.then_some(old.value);
+            }
             self.expected = is_allowed.then(|| Expected {
                 id,
                 supplier,
-                value: retained.map_or(data.clone(), |(value, _)| value),
+                value: value.unwrap_or(data.clone()),
                 last_supplied: data,
             });
             return;
@@ -208,6 +219,50 @@ impl World {
         }
         if force || expected.last_supplied != [value] {
             (expected.value, expected.last_supplied) = (vec![value], vec![value]);
+        }
+    }
+
+    fn remove(&mut self) {
+        let Some(secret) = self.secret() else {
+            assert!(self.run(remove("")).is_err());
+            return;
+        };
+        let expected = self.expected.as_ref().unwrap();
+        // Another model checks which version new tasks get instead of a rejected one.
+        let history = secret.history();
+        let rejected = history
+            .current()
+            .filter(|it| it.is_rejected() && !it.is_selected);
+        let working =
+            rejected
+                .and(history.rollback_target())
+                .map_or(expected.value.clone(), |number| {
+                    let data = self
+                        .state
+                        .version_data(PayloadId::secret(&secret.id), number);
+                    data.unwrap().to_vec()
+                });
+        let is_overridden = expected.supplier != Supplier::Generator
+            && [&expected.value, &working] != [&expected.last_supplied; 2];
+        let needs_space = is_overridden || secret.has_generated_values() && self.retained.is_none();
+        let is_full = self.retained.iter().len() + self.overridden.len() >= 2;
+        let removed = self.run(remove(&secret.id));
+        assert_eq!(removed.is_err(), needs_space && is_full);
+        let Some(old) = self.expected.take_if(|_| removed.is_ok()) else {
+            return;
+        };
+        let until = self.now + RETENTION_SECS;
+        if old.supplier == Supplier::Generator {
+            assert_eq!(self.retained.replace((old.value, until)), None);
+            return;
+        }
+        if let (None, Some(kept)) = (&self.retained, self.state.retained(NAME)) {
+            // The secret had earlier generated versions, which `check` accounts for.
+            self.retained = Some((self.state.cipher.open(&kept.data.sealed).to_vec(), until));
+        }
+        if is_overridden {
+            let value = working;
+            self.overridden.push((Expected { value, ..old }, until));
         }
     }
 
@@ -277,9 +332,10 @@ impl World {
                 assert_eq!(self.run(Op::ChangeVersions(op)).is_ok(), !id.is_empty());
             }
             Event::PurgeRetained => {
-                let exists = self.retained.take().is_some();
+                let is_generated = self.retained.take().is_some();
+                let exists = is_generated | !take(&mut self.overridden).is_empty();
                 assert_eq!(self.run(purge(NAME, "", false)).is_ok(), exists);
-                self.protected.retain(|_, _| !exists);
+                self.protected.retain(|_, _| !is_generated);
             }
             Event::StartBackup => self.backup = Some((self.state.version(), self.stored_values())),
             Event::FinishBackup => {
@@ -301,32 +357,22 @@ impl World {
                 self.run(set_source(&self.state, &[prefix])).unwrap();
                 self.is_granted = is_granted;
             }
-            Event::Remove => {
-                assert_eq!(self.run(remove(&id)).is_ok(), !id.is_empty());
-                if let Some(it) = self
-                    .expected
-                    .take()
-                    .filter(|expected| expected.supplier == Supplier::Generator)
-                {
-                    let lost = self.retained.replace((it.value, self.now + RETENTION_SECS));
-                    assert_eq!(lost, None);
-                } else if let (None, Some(kept)) = (&self.retained, self.state.retained(NAME)) {
-                    // The secret had earlier generated versions, which `check` accounts for.
-                    self.retained = Some((
-                        self.state.cipher.open(&kept.data.sealed).to_vec(),
-                        self.now + RETENTION_SECS,
-                    ));
-                }
-            }
+            Event::Remove => self.remove(),
             Event::Purge => {
                 self.protected.clear();
-                let exists = self.expected.take().is_some() | self.retained.take().is_some();
+                let exists = self.expected.take().is_some()
+                    | self.retained.take().is_some()
+                    | !take(&mut self.overridden).is_empty();
                 assert_eq!(self.run(purge(NAME, &id, false)).is_ok(), exists);
             }
             Event::DaysPass(days) => {
                 self.now += days * 24 * 3600;
                 let expired = self.retained.take_if(|(_, until)| *until <= self.now);
-                assert_eq!(self.run(purge(NAME, "", true)).is_ok(), expired.is_some());
+                let others = self
+                    .overridden
+                    .extract_if(.., |(_, until)| *until <= self.now);
+                let is_due = others.count() > 0 || expired.is_some();
+                assert_eq!(self.run(purge(NAME, "", true)).is_ok(), is_due);
                 self.protected
                     .retain(|_, since| expired.is_none() && self.now < *since + RETENTION_SECS);
             }
@@ -383,7 +429,9 @@ impl World {
             self.expected.as_ref().map(|expected| &expected.value)
         );
         let retained = self.state.retained_values().map(|retained| retained.until);
-        assert!(retained.eq(self.retained.iter().map(|(_, until)| *until)));
+        let generated = self.retained.iter().map(|(_, until)| *until);
+        let overridden = self.overridden.iter().map(|(_, until)| *until);
+        assert!(retained.eq(generated.chain(overridden)), "5");
         let is_refreshed = self
             .expected
             .as_ref()
@@ -404,6 +452,7 @@ proptest! {
             is_granted: true,
             expected: None,
             retained: None,
+            overridden: Vec::new(),
             fetches: Vec::new(),
             protected: BTreeMap::new(),
             backup: None,

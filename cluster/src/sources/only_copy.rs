@@ -102,7 +102,7 @@ impl State {
             .sources
             .retained
             .values()
-            .filter(|retained| retained.certificate.is_none())
+            .filter(|retained| retained.is_generated())
             .filter(|retained| is_missing(retained.generated_in, Some(retained.removed_at)));
         let mut names: Vec<_> = live
             .map(|secret| secret_name(secret))

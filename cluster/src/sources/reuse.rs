@@ -48,10 +48,10 @@ impl State {
                 let data = self.cipher.open(&retained.data.sealed);
                 Some((retained.certificate.clone()?, data, retained.policy.clone()))
             })?;
-        let name = secret_name(secret).to_ascii_lowercase();
+        let name = secret_name(secret).to_owned();
         secret.policy = policy;
         if let Some(own) = retained.filter(|retained| retained.name.eq_ignore_ascii_case(&name)) {
-            self.sources.retained.remove(&name);
+            self.sources.retained.remove(&own.key());
             secret.policy = own.policy;
         }
         let certificate = AcmeCertificate {

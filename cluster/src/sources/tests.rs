@@ -64,7 +64,7 @@ pub(super) fn set_source(state: &State, prefixes: &[&str]) -> Op {
     })
 }
 
-fn confine(state: &mut State, stack: &str, max_objects: &str) {
+pub(super) fn confine(state: &mut State, stack: &str, max_objects: &str) {
     let confinement = Some(Confinement {
         stack: stack.into(),
         grants: vec![StackGrant {
@@ -121,6 +121,7 @@ pub(super) fn purge(name: &str, secret_id: &str, only_if_expired: bool) -> Op {
         name: name.into(),
         secret_id: secret_id.into(),
         only_if_expired,
+        is_config: false,
     })
 }
 

@@ -253,6 +253,7 @@ impl Op {
                 (RELEASE_0_4_LEVEL, "acknowledging an unlock key change")
             }
             Op::SetNativeLimit(_) => (RELEASE_0_4_LEVEL, "a cluster-wide limit on native tasks"),
+            Op::PurgeSecret(op) if op.is_config => (RELEASE_0_6_LEVEL, "purging a config"),
             Op::PurgeSecret(_) => (SOURCES_LEVEL, "purging a secret"),
             Op::ImportSecrets(_) => (SOURCES_LEVEL, "importing secrets"),
             // Only a cluster that was restored from a backup proposes this.

@@ -3,10 +3,12 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     mem::take,
+    ops::Range,
     sync::Arc,
 };
 
 use prost_types::Timestamp;
+use waxseal_secrets::Kind;
 use zeroize::Zeroize;
 
 use super::secrecy::{cipher::PayloadCipher, wiped::wipe};
@@ -16,15 +18,16 @@ use crate::{
         SecretKeys, SecretOrigin, SecretSource, StateSnapshot, UsePolicy, VaultSource,
         VersionHistory,
     },
-    state::{State, versions::SealedData},
+    state::{State, history::kind_of, versions::SealedData},
 };
 
 #[derive(Clone, Default)]
 pub(crate) struct SourceTables {
     pub(crate) sources: BTreeMap<String, Arc<SecretSource>>,
     pub(crate) keys: Option<Arc<SecretKeys>>,
-    /// Retained values by lowercase name.
-    pub(crate) retained: BTreeMap<String, Retained>,
+    /// Retained values by lowercase name and [`Retained::removed_in`]. A name has at most one
+    /// generated value or certificate, but overridden values never displace each other.
+    pub(crate) retained: BTreeMap<(String, u64), Retained>,
     /// Ordered by their last change.
     pub(crate) orders: Vec<CertificateOrder>,
 }
@@ -40,19 +43,51 @@ pub(crate) struct Retained {
     pub(crate) removed_at: Timestamp,
     pub(crate) policy: Option<Box<UsePolicy>>,
     pub(crate) history: Option<Box<VersionHistory>>,
-    /// The data of the history's other versions.
+    /// The data of the history's other versions, and the digest of an overridden value's file.
     pub(crate) earlier: BTreeMap<u64, SealedData>,
     pub(crate) generated_in: u64,
-    /// The secret's stack label. Empty if it had none, or was removed below feature level 15.
+    /// The object's stack label. Empty if it had none, or was removed below feature level 15.
     pub(crate) stack: String,
     /// Set if the data is a certificate instead of a generated value.
     pub(crate) certificate: Option<AcmeCertificate>,
+    /// The state version of the removal if this is an overridden value, and otherwise 0.
+    pub(crate) removed_in: u64,
+    pub(crate) kind: Kind,
+    /// Recorded only for an overridden value.
+    pub(crate) is_template: bool,
 }
 
 impl Retained {
+    pub(crate) fn key(&self) -> (String, u64) {
+        (self.name.to_ascii_lowercase(), self.removed_in)
+    }
+
+    /// Returns true if the value had replaced the data that its stack supplied.
+    pub(crate) fn is_overridden(&self) -> bool {
+        self.removed_in != 0
+    }
+
+    /// Returns what messages call the object.
+    pub(crate) fn noun(&self) -> &'static str {
+        match self.kind {
+            Kind::Secret => "removed secret",
+            Kind::Config => "removed config",
+        }
+    }
+
+    pub(crate) fn is_generated(&self) -> bool {
+        !self.is_overridden() && self.certificate.is_none()
+    }
+
     pub(crate) fn all_data(&self) -> impl Iterator<Item = &SealedData> {
         self.earlier.values().chain([&self.data])
     }
+}
+
+/// Returns the range of keys whose names belong to a confined stack.
+pub(crate) fn keys_in_stack(stack: &str) -> Range<(String, u64)> {
+    // The backtick is the character after the underscore.
+    (format!("{stack}_"), 0)..(format!("{stack}`"), 0)
 }
 
 impl SourceTables {
@@ -75,6 +110,9 @@ impl SourceTables {
             generated_in: retained.generated_in,
             stack: retained.stack.clone(),
             certificate: retained.certificate.clone(),
+            removed_in: retained.removed_in,
+            is_config: retained.kind == Kind::Config,
+            is_template: retained.is_template,
         })
     }
 
@@ -101,9 +139,11 @@ impl SourceTables {
                 generated_in: value.generated_in,
                 stack: value.stack.clone(),
                 certificate: value.certificate.take(),
+                removed_in: value.removed_in,
+                kind: kind_of(value.is_config),
+                is_template: value.is_template,
             };
-            self.retained
-                .insert(value.name.to_ascii_lowercase(), retained);
+            self.retained.insert(retained.key(), retained);
         }
     }
 }

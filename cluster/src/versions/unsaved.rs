@@ -326,8 +326,8 @@ impl<'a> UnsavedValues<'a> {
     }
 
     fn has_retained(self, held: &HeldValue) -> bool {
-        let retained = self.state.retained(&held.name).filter(|_| !held.is_config);
-        retained.is_some_and(|retained| {
+        let mut retained = self.state.retained_under(held.kind(), &held.name);
+        retained.any(|retained| {
             let mut all = retained.all_data();
             all.any(|data| held.matches(&self.state.cipher.open(&data.sealed)))
         })

@@ -320,6 +320,7 @@ async fn purge(
         name: secret.as_deref().map_or(&*name, secret_name).to_owned(),
         secret_id: secret.map(|secret| secret.id.clone()).unwrap_or_default(),
         only_if_expired: false,
+        is_config: false,
     };
     let has_value = |state: &ClusterState| {
         state

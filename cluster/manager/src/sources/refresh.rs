@@ -19,6 +19,7 @@ use waxseal_cluster::{
     timestamp, version_of,
 };
 use waxseal_raft::ticks::until_tick;
+use waxseal_secrets::Kind;
 use waxseal_sources::FetchError;
 use waxseal_wire::waxseal::RefreshSecretsRequest;
 
@@ -394,7 +395,7 @@ impl Refresher {
 pub(crate) struct Eraser(pub(crate) Arc<Refresher>);
 
 impl LeaderLoop for Eraser {
-    const NAME: &'static str = "erasing the expired values of removed secrets";
+    const NAME: &'static str = "erasing the expired values of removed secrets and configs";
     const PACING: Pacing = Pacing::periodic(ROTATION_CHECK_INTERVAL);
 
     fn is_affected_by(_: &Change) -> bool {
@@ -406,16 +407,18 @@ impl LeaderLoop for Eraser {
         let Some(now) = self.0.trusted_time() else {
             return result;
         };
-        let expired: Vec<_> = self.0.core.read(|state| {
+        let expired: BTreeSet<_> = self.0.core.read(|state| {
             let values = state.retained_values().filter(|_| !is_frozen(state));
             let expired = values.filter(|retained| retained.until <= now);
-            expired.map(|retained| retained.name.to_owned()).collect()
+            // One command erases all of the expired values under a name.
+            expired.map(|it| (it.kind, it.name.to_owned())).collect()
         });
-        for name in expired {
+        for (kind, name) in expired {
             let op = Op::PurgeSecret(PurgeSecret {
                 name,
                 secret_id: String::new(),
                 only_if_expired: true,
+                is_config: kind == Kind::Config,
             });
             if let Err(error) = self.0.core.propose_as("schedule", op).await {
                 result = Err(error.into());

@@ -136,7 +136,7 @@ impl<'a> Rules<'a> {
         check
     }
 
-    /// A deployer could get these values by creating generated secrets with their names.
+    /// A deployer could get these values by creating objects with their names.
     fn foreign_retained_values(self, stack: &Confinement) -> impl Iterator<Item = Violation> {
         let retained = self.state.sources.retained.values();
         let foreign = retained.filter(|retained| {
@@ -145,12 +145,13 @@ impl<'a> Rules<'a> {
                 && !retained.stack.eq_ignore_ascii_case(&stack.stack)
         });
         foreign.flat_map(move |value| {
-            let mut check = self.stored("removed secret", &value.name);
+            let mut check = self.stored(value.noun(), &value.name);
             check.forbid(format!(
                 "this stack's deployers could recover a value that is retained for stack {} (save \
-                 it with `waxseal backup create FILE`, and then erase it with `waxseal secret rm \
+                 it with `waxseal backup create FILE`, and then erase it with `waxseal {} rm \
                  --retained {}`)",
                 value.stack.escape_debug(),
+                value.kind,
                 shell_word(&value.name)
             ));
             check.violations

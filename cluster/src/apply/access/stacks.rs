@@ -16,6 +16,7 @@ use crate::{
     },
     plan::Preview,
     plan::parse_constraints,
+    state::sources::keys_in_stack,
     state::{
         feature_level::REQUESTS_LEVEL,
         meta::{Stamp, version_of},
@@ -156,9 +157,7 @@ impl State {
             stacks: vec![stack.clone()],
             services: Vec::new(),
         };
-        // The backtick is the character after the underscore.
-        let names = format!("{stack}_")..format!("{stack}`");
-        for (_, retained) in self.sources.retained.range_mut(names) {
+        for (_, retained) in self.sources.retained.range_mut(keys_in_stack(&stack)) {
             retained
                 .policy
                 .get_or_insert_with(|| Box::new(policy.clone()));

@@ -67,8 +67,8 @@ impl State {
         let mut effect = self.change_versions(op.updated.unwrap_or_default(), author, stamp)?;
         for mut secret in op.created {
             let data = super::take_data(&mut secret);
-            let change = self.store_new_secret(secret, &data, author.to_owned(), stamp);
-            effect.changes.push(change);
+            let changes = self.store_new_secret(secret, &data, author.to_owned(), stamp);
+            effect.changes.extend(changes);
         }
         Ok(effect)
     }

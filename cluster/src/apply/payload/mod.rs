@@ -10,7 +10,7 @@ mod import;
 mod secret_tests;
 mod sources;
 
-use std::mem::take;
+use std::mem::{replace, take};
 
 use waxseal_secrets::{Kind, check_labels, check_update};
 
@@ -27,6 +27,7 @@ use crate::{
         history::FIRST_VERSION,
         index::User,
         meta::{Stamp, check_version},
+        sources::Retained,
     },
     validate::{labels_of, validate_payload},
     versions::Supplied,
@@ -109,36 +110,35 @@ impl State {
         self.check_new_secret(secret, b"any data")
     }
 
-    /// A generated secret gets the versions and the policy that are retained under its name, if
-    /// any. For a secret from an ACME source, `data` is a placeholder.
+    /// The secret gets the versions and the policy that are retained for it, if any. For a secret
+    /// from an ACME source, `data` is a placeholder.
     fn store_new_secret(
         &mut self,
         mut secret: Secret,
         data: &[u8],
         author: String,
         stamp: &Stamp,
-    ) -> Change {
-        let name = names::secret_name(&secret).to_ascii_lowercase();
-        let is_retained = secret.uses_generate() && self.retained_generated(&name).is_some();
-        let retained = is_retained
-            .then(|| self.sources.retained.remove(&name))
-            .flatten();
+    ) -> Vec<Change> {
+        let key = self.retained_for_secret(&secret).map(Retained::key);
+        let retained = key.and_then(|key| self.sources.retained.remove(&key));
+        let is_overridden = retained.as_ref().is_some_and(Retained::is_overridden);
         let mut retained_data = retained
             .as_ref()
             .map(|retained| self.cipher.open(&retained.data.sealed));
         secret.meta = stamp.created();
         secret.policy = None;
-        if secret
-            .origin
-            .iter()
-            .any(|origin| self.certificate_request(origin).is_some())
-        {
+        if self.uses_acme(&secret) {
             retained_data = self.reuse_certificate(&mut secret);
             secret.starts_with_placeholder = retained_data.is_none();
         }
+        if secret.uses_generate() && self.supports_safe_rollouts() {
+            secret.generated_in = stamp.version;
+        }
         if let Some(retained) = retained {
             (secret.policy, secret.history) = (retained.policy, retained.history);
-            secret.generated_in = retained.generated_in;
+            if !is_overridden {
+                secret.generated_in = retained.generated_in;
+            }
             // A version marked `is_guessed` could be a deliberately retired password, so only an
             // operator may restore it.
             if let Some(history) = &mut secret.history
@@ -159,12 +159,51 @@ impl State {
             for (number, data) in retained.earlier {
                 self.earlier_versions.insert(&secret.id, number, data);
             }
-        } else if secret.uses_generate() && self.supports_safe_rollouts() {
-            secret.generated_in = stamp.version;
         }
-        secret.created_by = author;
-        let data = retained_data.as_deref().map_or(data, Vec::as_slice);
-        self.set_secret(secret, Some(data))
+        secret.created_by.clone_from(&author);
+        // As in a deploy, a secret that becomes a generated one keeps its value.
+        let is_supplied = is_overridden && !secret.uses_generate();
+        let id = secret.id.clone();
+        let current = retained_data.as_deref().map_or(data, Vec::as_slice);
+        let created = self.set_secret(secret, Some(current));
+        if !is_supplied {
+            return vec![created];
+        }
+        self.deploy_again(created, PayloadId::secret(&id), data, &author, stamp)
+    }
+
+    /// Supplies the data of a new object that has its retained history back, as if the object had
+    /// never been removed. The data becomes a version only if it has changed since the last deploy.
+    fn deploy_again(
+        &mut self,
+        created: Change,
+        object: PayloadId<'_>,
+        data: &[u8],
+        author: &str,
+        stamp: &Stamp,
+    ) -> Vec<Change> {
+        // A digest is stored with its key, which only has to be unique. The ID is random.
+        let key = object.id.as_bytes();
+        let annotations = self.payload_annotations(object);
+        // This can't fail, because the data is valid and no task holds any of the versions.
+        let deployment = self.check_deployment(object, annotations, data, key, author, stamp);
+        let has_changed = self.compare_supplied(object, data) != Supplied::Unchanged;
+        let deployed = self.deploy(deployment.ok().flatten(), object, data, key, stamp);
+        let settled = self.edit_payload(object, None, stamp, |_, history| {
+            let Some(history) = history else { return };
+            if deployed.is_none() {
+                history.record_deploy(has_changed, stamp);
+            }
+            // No task has to switch, so there is no rollout to wait for or to try again.
+            history.deployed_in = 0;
+        });
+        let mut changes = Change::merged([created].into_iter().chain(settled).collect());
+        changes.extend(
+            deployed
+                .filter(Change::erases_versions)
+                .map(|_| Change::Erasure),
+        );
+        changes
     }
 
     pub(super) fn create_config(
@@ -183,8 +222,22 @@ impl State {
         self.check_creation(PayloadId::config(&config.id), annotations, templating)?;
         config.meta = stamp.created();
         config.policy = None;
-        config.created_by = author;
-        Ok(self.set_config(&config.id.clone(), Some(config)).into())
+        config.created_by.clone_from(&author);
+        let id = config.id.clone();
+        let key = self.retained_for_config(&config).map(Retained::key);
+        let Some(retained) = key.and_then(|key| self.sources.retained.remove(&key)) else {
+            return Ok(self.set_config(&id, Some(config)).into());
+        };
+        let current = self.cipher.open(&retained.data.sealed).to_vec();
+        let file = replace(&mut config.spec.get_or_insert_default().data, current);
+        (config.policy, config.history) = (retained.policy, retained.history);
+        for (number, data) in retained.earlier {
+            self.earlier_versions.insert(&id, number, data);
+        }
+        let created = self.set_config(&id, Some(config));
+        Ok(self
+            .deploy_again(created, PayloadId::config(&id), &file, &author, stamp)
+            .into())
     }
 
     fn check_creation(
@@ -346,7 +399,7 @@ impl State {
         })
     }
 
-    pub(super) fn remove_payload(&mut self, object: PayloadId<'_>) -> Result<Effect, Refusal> {
+    fn remove_payload(&mut self, object: PayloadId<'_>) -> Result<Effect, Refusal> {
         let payload = self.payload(object);
         let payload = payload.ok_or_else(|| Refusal::not_found(object.kind.as_str(), object.id))?;
         let services = self.user_names(object);

@@ -2,6 +2,8 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
+use waxseal_secrets::Kind;
+
 use crate::{
     Change, PayloadId, RELEASE_0_4_LEVEL, Refusal, SOURCES_LEVEL, State,
     access::GrantKind,
@@ -12,9 +14,9 @@ use crate::{
     },
     shell_word,
     state::{
-        history::FIRST_VERSION,
+        history::{FIRST_VERSION, kind_of},
         meta::{Stamp, check_version},
-        sources::Retained,
+        sources::{Retained, keys_in_stack},
         versions::DIGEST_SLOT,
     },
     versions::{STACK_LABEL, Supplied},
@@ -153,23 +155,37 @@ impl State {
         secret.has_generated_values().then_some(secret)
     }
 
-    /// Removes a secret, and retains its generated values or its certificate.
-    pub(in crate::apply) fn remove_secret(
+    /// Removes a secret or config, and retains its certificate and the values that only the cluster
+    /// has.
+    pub(in crate::apply) fn remove_and_retain(
         &mut self,
-        id: &str,
+        object: PayloadId<'_>,
         stamp: &Stamp,
     ) -> Result<Effect, Refusal> {
-        let retained = self.values_to_retain(id, stamp);
-        if let Some(retained) = &retained {
-            self.check_retention_limit(&retained.name, retained.certificate.is_some())?;
+        let values = self.values_to_retain(object, stamp);
+        for value in &values {
+            let replaces = self.sources.retained.contains_key(&value.key());
+            if !replaces {
+                self.check_retention_limit(value.kind, &value.name, value.certificate.is_some())?;
+            }
         }
-        let effect = self.remove_payload(PayloadId::secret(id))?;
-        let retained = retained.map(|retained| (retained.name.to_ascii_lowercase(), retained));
-        self.sources.retained.extend(retained);
+        let effect = self.remove_payload(object)?;
+        let values = values.into_iter().map(|value| (value.key(), value));
+        self.sources.retained.extend(values);
         Ok(effect)
     }
 
-    fn values_to_retain(&self, id: &str, stamp: &Stamp) -> Option<Retained> {
+    /// A secret that used to be generated can have both kinds of values. They are kept apart,
+    /// because only the secret's stack may get an overridden value back.
+    fn values_to_retain(&self, object: PayloadId<'_>, stamp: &Stamp) -> Vec<Retained> {
+        let secret = (object.kind == Kind::Secret).then_some(object.id);
+        let created = secret.and_then(|id| self.driver_values_to_retain(id, stamp));
+        let overridden = self.overridden_to_retain(object, stamp);
+        created.into_iter().chain(overridden).collect()
+    }
+
+    /// Returns a secret's generated values or its certificate.
+    fn driver_values_to_retain(&self, id: &str, stamp: &Stamp) -> Option<Retained> {
         let stored = self.secrets.get(id)?;
         let secret = &stored.object;
         let certificate = self.certificate_to_retain(secret);
@@ -193,6 +209,9 @@ impl State {
             generated_in: secret.generated_in,
             stack: stack.cloned().unwrap_or_default(),
             certificate: None,
+            removed_in: 0,
+            kind: Kind::Secret,
+            is_template: false,
         };
         if let Some(certificate) = certificate {
             let earlier = self.earlier_versions.get(id, certificate.version);
@@ -242,31 +261,38 @@ impl State {
         let is_kept = self.version_bytes(object, certificate.version).is_some()
             && !secret.has_generated_values()
             && self.retained_generated(name).is_none()
-            && self.check_retention_limit(name, true).is_ok();
+            && (self.retained(name).is_some()
+                || self.check_retention_limit(Kind::Secret, name, true).is_ok());
         is_kept.then_some(certificate)
     }
 
     /// A confined stack can retain as many values of each kind as it can have secrets.
-    fn check_retention_limit(&self, name: &str, is_certificate: bool) -> Result<(), Refusal> {
+    fn check_retention_limit(
+        &self,
+        kind: Kind,
+        name: &str,
+        is_certificate: bool,
+    ) -> Result<(), Refusal> {
         let Some(stack) = self.rules().owner(name) else {
             return Ok(());
         };
         let limit = stack.limit(GrantKind::MaxObjects).unwrap_or(u64::MAX);
         let stack = &stack.stack;
-        // The backtick is the character after the underscore.
-        let retained = (self.sources.retained).range(format!("{stack}_")..format!("{stack}`"));
-        let retained = retained.filter(|(_, value)| value.certificate.is_some() == is_certificate);
-        if (retained.count() as u64) < limit || self.retained(name).is_some() {
+        let retained = self.sources.retained.range(keys_in_stack(stack));
+        let retained = retained.filter(|(_, value)| {
+            value.kind == kind && value.certificate.is_some() == is_certificate
+        });
+        if (retained.count() as u64) < limit {
             return Ok(());
         }
         Err(Refusal::precondition(format!(
             "the value of {name} can't be retained, because stack {stack} has reached its limit \
              of {limit} retained values"
         ))
-        .hint(
-            "list them with `waxseal secret ls --retained`, and erase those that you no longer \
-             need with `waxseal secret rm --retained NAME`",
-        ))
+        .hint(format!(
+            "list them with `waxseal {kind} ls --retained`, and erase those that you no longer \
+             need with `waxseal {kind} rm --retained NAME`",
+        )))
     }
 
     pub(in crate::apply) fn purge_secret(
@@ -274,18 +300,23 @@ impl State {
         op: &PurgeSecret,
         stamp: &Stamp,
     ) -> Result<Effect, Refusal> {
-        let until = self
-            .retained(&op.name)
-            .map(|retained| self.retained_until(retained.removed_at));
-        if op.only_if_expired && until.is_none_or(|until| until > stamp.time.seconds) {
+        let kind = kind_of(op.is_config);
+        let is_due = |retained: &&Retained| {
+            !op.only_if_expired || self.retained_until(retained.removed_at) <= stamp.time.seconds
+        };
+        let due = self.retained_under(kind, &op.name).filter(is_due);
+        let keys: Vec<_> = due.map(Retained::key).collect();
+        if op.only_if_expired && keys.is_empty() {
             return Err(Refusal::Stale);
         }
         let effect = match op.secret_id.as_str() {
-            "" if until.is_none() => return Err(Refusal::not_found("secret", &op.name)),
+            "" if keys.is_empty() => return Err(Refusal::not_found(kind.as_str(), &op.name)),
             "" => erasure(true),
             id => self.remove_payload(PayloadId::secret(id))?,
         };
-        self.sources.retained.remove(&op.name.to_ascii_lowercase());
+        for key in keys {
+            self.sources.retained.remove(&key);
+        }
         Ok(effect)
     }
 }

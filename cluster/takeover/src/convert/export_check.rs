@@ -76,15 +76,23 @@ fn check_origins(state: &State, findings: &mut Findings) {
         findings.notice("only-copy", &label, problem, fix);
     }
     for value in state.retained_values().filter(|value| value.is_only_copy) {
-        let name = value.name;
-        let problem = "Docker can't keep the retained value of a removed secret";
+        let (kind, name) = (value.kind, shell_word(value.name));
+        let problem = format!("Docker can't keep the retained value of a removed {kind}");
+        let keep = if value.is_overridden {
+            format!("by deploying stack {} again", shell_word(value.stack))
+        } else {
+            format!("with `waxseal secret create {name} --driver generate`")
+        };
         let fix = format!(
-            "save it with `waxseal backup create` and then erase it with `waxseal secret rm \
-             --retained {0}`. If no secret has its name, you can instead keep it with `waxseal \
-             secret create {0} --driver generate`",
-            shell_word(name)
+            "save it with `waxseal backup create` and then erase it with `waxseal {kind} rm \
+             --retained {name}`. If no {kind} has its name, you can instead keep it {keep}"
         );
-        findings.block("retained-value", &format!("secret {name}"), problem, &fix);
+        findings.block(
+            "retained-value",
+            &format!("{kind} {}", value.name),
+            &problem,
+            &fix,
+        );
     }
 }
 
