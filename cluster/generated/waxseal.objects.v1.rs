@@ -999,6 +999,9 @@ pub struct TaskVersions {
     /// Omitted in messages to nodes.
     #[prost(message, repeated, tag = "440")]
     pub awaited_reads: ::prost::alloc::vec::Vec<AwaitedRead>,
+    /// True if a rollout created the task on its predecessor's node. Requires feature level 19.
+    #[prost(bool, tag = "441")]
+    pub keeps_node: bool,
 }
 /// Tracks whether a task has read the version that was last written to one of its files.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2314,15 +2317,15 @@ pub struct Service {
     pub former_stack: ::prost::alloc::string::String,
     #[prost(uint64, tag = "333")]
     pub former_stack_until: u64,
-    /// For each of the spec's secrets and configs that belong to the service's stack, the highest
-    /// version number that existed when the spec was deployed. The service doesn't get the versions
-    /// that later deploys create until it's updated too. Requires feature level 19.
+    /// For each of the stack's files that has changed since the spec was deployed, the highest version
+    /// number that existed before. The service doesn't get later versions from a deploy until that
+    /// deploy updates it too. Requires feature level 19.
     #[prost(message, repeated, tag = "440")]
     pub deployed: ::prost::alloc::vec::Vec<ObjectVersion>,
     /// The same for `previous_spec`.
     #[prost(message, repeated, tag = "441")]
     pub previous_deployed: ::prost::alloc::vec::Vec<ObjectVersion>,
-    /// The state version at which a client's request last set `deployed`.
+    /// The state version of the latest update or rollback that a client requested at feature level 19.
     #[prost(uint64, tag = "442")]
     pub deployed_in: u64,
 }

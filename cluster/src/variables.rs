@@ -184,7 +184,7 @@ impl State {
     /// Returns true if a task needs a new process to get the current value of a variable.
     pub fn has_outdated_variable(&self, task: &Task) -> bool {
         self.has_variable_from(task, |object| {
-            held_version(task, object.id) != self.current_version(object)
+            held_version(task, object.id) != self.versions().target(task, object)
         })
     }
 

@@ -118,8 +118,9 @@ impl<'a> Versioned<'a> {
                 && !delivery_state(state, task, object).is_pending()
         })?;
         let text = format!(
-            "task {} keeps a value of secret {} that its store has invalidated",
+            "task {} keeps a value of {} {} that no longer works",
             task_name(task),
+            self.kind,
             self.name
         );
         let service = shell_word(&task.service_annotations().name);
@@ -151,16 +152,20 @@ impl<'a> Versioned<'a> {
     /// Tasks that a service pins to their versions are meant to keep them.
     fn rollout(&self, state: &State) -> Option<Finding> {
         use DeliveryState::{
-            InPlace, NodePaused, Paused, Pinned, Replaced, Unable, UpdatePaused, Waiting,
+            Ignored, InPlace, NodePaused, Paused, Pinned, Replaced, Unable, Undeployed, Unread,
+            UpdatePaused, Waiting,
         };
-        let (mut blocked, mut pending, mut pinned) = (0, 0, 0);
-        let outdated = self.tasks.iter();
-        for task in outdated.filter(|task| held_version(task, self.id) != self.history.current) {
+        let (mut blocked, mut pending, mut pinned, mut undeployed) = (0, 0, 0, 0);
+        for task in &self.tasks {
             match delivery_state(state, task, PayloadId::new(self.kind, self.id)) {
+                Ignored(_) => blocked += 1,
+                Unread | Replaced => pending += 1,
+                _ if held_version(task, self.id) == self.history.current => {}
                 Unable | Paused | UpdatePaused | NodePaused => blocked += 1,
                 InPlace if order_problem(task).is_some() => blocked += 1,
-                InPlace | Replaced | Waiting => pending += 1,
+                InPlace | Waiting => pending += 1,
                 Pinned => pinned += 1,
+                Undeployed => undeployed += 1,
                 _ => {}
             }
         }
@@ -172,6 +177,11 @@ impl<'a> Versioned<'a> {
             )
         };
         let found = match (blocked, pending) {
+            (0, 0) if undeployed > 0 => {
+                let text = of(undeployed) + ", because a deploy didn't finish or was rolled back";
+                (finding(Code::VersionBlocked, text).severity(Severity::Notice))
+                    .fix("if you want this version, deploy the stack again")
+            }
             (0, 0) if pinned == 0 => return None,
             (0, 0) => {
                 let found = finding(Code::VersionBlocked, of(pinned) + " with pinned versions");

@@ -9,6 +9,7 @@ mod access;
 mod attachment;
 mod backup;
 mod cluster;
+mod deployed;
 mod effect;
 mod engine;
 mod identity;

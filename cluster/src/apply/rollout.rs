@@ -57,6 +57,7 @@ impl State {
             return;
         };
         current.set_rollout(rollout);
+        current.is_enforced = self.enforces_versions();
         current.trials.clear();
         if rollout != Rollout::Immediate {
             let services: BTreeSet<_> = self.services_using(object).collect();

@@ -78,6 +78,7 @@ impl State {
         }
         if op.rollback {
             roll_back(&mut new, op.update_status, stamp)?;
+            self.restore_deployed_versions(&mut new, stamp);
         } else {
             if let Some(mut spec) = op.spec {
                 check_required_parts(&spec)?;
@@ -85,6 +86,7 @@ impl State {
                 self.check_level(&spec)?;
                 self.restrict_spec(&mut spec);
                 replace_spec(&mut new, spec, stamp);
+                self.adopt_deployed_versions(&mut new, stamp);
             }
             if op.update_status.is_some() {
                 new.update_status = op.update_status;

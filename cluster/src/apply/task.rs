@@ -244,6 +244,7 @@ impl State {
         if self.versions().differs_only_in_reads(&known, &status) {
             // The planner uses the times of the task's last change, so a read must not move them.
             new.status.get_or_insert_default().contents = status.contents;
+            self.versions().record_reads(&old, &mut new, stamp);
             return Some((old, new));
         }
         if state == TaskState::Running && old.running_since.is_none() && level >= SERVICES_LEVEL {
@@ -251,6 +252,7 @@ impl State {
         }
         new.status = Some(status);
         self.versions().record_received(&old, &mut new, stamp);
+        self.versions().record_reads(&old, &mut new, stamp);
         new.meta = stamp.updated(old.meta.as_ref());
         Some((old, new))
     }

@@ -143,7 +143,9 @@ impl State {
     ) -> Option<Change> {
         let Deployment { step } = deployment?;
         self.record_supplied(object, data, digest_key);
-        self.store_step(step?, digest_key, stamp)
+        let step = step?;
+        self.keep_deployed_versions(object);
+        self.store_step(step, digest_key, stamp)
     }
 
     /// Returns a step that changes nothing.
@@ -182,7 +184,12 @@ impl State {
             change.rejection.filter(|_| self.records_evidence()),
         );
         match change.change.ok_or(Refusal::missing("change"))? {
-            Wanted::Data(data) => self.choose_data(&mut step, Wiped::new(data), author, stamp)?,
+            Wanted::Data(data) => {
+                self.choose_data(&mut step, Wiped::new(data), author, stamp)?;
+                if change.immediate && self.enforces_versions() {
+                    self.invalidate_earlier(&mut step, stamp);
+                }
+            }
             Wanted::Supplied(supplied) => self.supply_data(&mut step, supplied, author, stamp)?,
             Wanted::Rollback(version) => {
                 self.roll_back_version(&mut step, version, (problem, cause), stamp)?;
@@ -243,6 +250,8 @@ impl State {
             if let Some(version) = versions.find(|version| Some(version.number) == skipped) {
                 version.last_current = 0;
             }
+        } else if self.is_undeployed(step.object()) {
+            self.select_current(&mut step.history);
         } else if !self.versions().awaits_decision(step.object()) {
             return Ok(());
         }
@@ -280,23 +289,40 @@ impl State {
             // an emergency update.
             self.add_version(step, data, false, author, stamp)?;
         }
-        let history = &mut step.history;
         if supplied.invalidates_earlier
             && self.supports_safe_rollouts()
             && (is_new || supplied.force)
-            && history.current > history.valid_from.max(FIRST_VERSION)
         {
-            // No other value works, so there is nothing to try first or to preserve.
-            history.valid_from = history.current;
-            history.accept(history.current, Some(stamp.time));
-            self.start_rollout(
-                PayloadId::new(kind, &secret.id),
-                history,
-                Rollout::Immediate,
-            );
-            self.record_decision(history, stamp);
+            self.invalidate_earlier(step, stamp);
         }
         Ok(())
+    }
+
+    /// Records that only the current value works, so there is nothing to try first or to preserve.
+    fn invalidate_earlier(&self, step: &mut Step, stamp: &Stamp) {
+        let object = PayloadId::new(step.kind, &step.object_id);
+        let history = &mut step.history;
+        if history.current > history.valid_from.max(FIRST_VERSION) {
+            history.valid_from = history.current;
+            history.accept(history.current, Some(stamp.time));
+            self.start_rollout(object, history, Rollout::Immediate);
+            self.record_decision(history, stamp);
+        }
+    }
+
+    /// Returns true if a service keeps an earlier version because no deploy has updated it.
+    fn is_undeployed(&self, object: PayloadId<'_>) -> bool {
+        self.distinct_services_using(object).any(|service| {
+            references::payloads_of(service.spec().task()).any(|other| other == object)
+                && self.versions().choice(service, object).running != self.current_version(object)
+        })
+    }
+
+    /// Records that an operator wants every service to get the current version.
+    fn select_current(&self, history: &mut VersionHistory) {
+        if let Some(current) = history.current_mut().filter(|_| self.enforces_versions()) {
+            (current.is_selected, current.is_enforced) = (true, true);
+        }
     }
 
     /// Stores a step and the digest of the data that was supplied for it.
@@ -349,6 +375,9 @@ impl State {
             deployed && (step.rollout != Rollout::Immediate || self.records_evidence());
         step.history.deployed_in = if is_tracked { stamp.version } else { 0 };
         step.history.reverted_at = None;
+        if deployed && self.enforces_versions() {
+            step.history.supplied_in = stamp.version;
+        }
         let secret = self
             .secret(&step.object_id)
             .filter(|_| kind == Kind::Secret);
@@ -430,7 +459,7 @@ impl State {
         }
         if version == 0 && target < history.valid_from {
             return Err(Refusal::precondition(format!(
-                "the store has invalidated version {target}, so it no longer works"
+                "version {target} was invalidated by a later version, so it no longer works"
             ))
             .hint(format!("to restore it anyway, pass --to {target}")));
         }
@@ -448,6 +477,7 @@ impl State {
         self.make_current(history, target, stamp);
         if problem.is_empty() {
             self.record_decision(history, stamp);
+            self.select_current(history);
             if target < history.valid_from {
                 history.valid_from = 0;
             }
@@ -469,6 +499,7 @@ impl State {
         history.current = number;
         if let Some(current) = history.current_mut() {
             current.surplus_since = None;
+            current.unread_by.clear();
         }
     }
 
@@ -485,6 +516,7 @@ impl State {
     fn surplus(&self, step: &Step, keep: usize) -> Vec<u64> {
         let history = &step.history;
         let mut in_use = self.versions().versions_in_use(step.object());
+        in_use.extend(self.versions().chosen_versions(step.object(), history));
         let held = self.unsaved().values_to_save(step.object());
         in_use.extend(held.filter_map(|value| self.unsaved().saved_version(value)));
         if self.records_version_history() {

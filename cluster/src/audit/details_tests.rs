@@ -15,7 +15,7 @@ use crate::{
 
 /// Commands that only the managers send, as reports or as steps of a recorded change, and commands
 /// that have the same effect as one in [`changes`].
-const NOT_LISTED: &str = "bootstrap observe_nodes change_tasks report_tasks order_versions \
+const NOT_LISTED: &str = "bootstrap observe_nodes change_tasks report_tasks order_versions mark_unread \
     return_reservations note_signer note_return start_networks detach_container offer_gate \
     take_engine confirm_unlock_key confirm_machine extend_trust_history end_trials \
     record_image_checks request_certificate record_leadership record_order require_value_check";

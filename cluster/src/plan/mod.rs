@@ -74,10 +74,10 @@ pub use shortfall::{
 };
 pub use task::{Place, attachments, build_task, is_current, stop_grace_period};
 pub use versions::{
-    Contact, Contacts, DeliveryState, Exclusion, RolloutStatus, VersionPlan, check_version_labels,
-    delivery_state, exclusion, has_health_check, held_withdrawn_version, image_check_problem,
-    is_replaced, monitoring_left, pending_rejection, plan_versions, reported_update_status,
-    rollout_status, unverified_tasks,
+    Contact, Contacts, DeliveryState, Exclusion, RestartBlocker, RolloutStatus, VersionPlan,
+    check_version_labels, delivery_state, exclusion, has_health_check, held_withdrawn_version,
+    image_check_problem, is_exempt, is_replaced, monitoring_left, pending_rejection, plan_versions,
+    reported_update_status, restart_blocker, rollout_status, unverified_tasks,
 };
 
 pub use crate::{

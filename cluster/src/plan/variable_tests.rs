@@ -31,6 +31,9 @@ fn capable_node(id: &str) -> Node {
 fn world() -> World {
     let mut world = World::new();
     world.add_node(capable_node("n1"));
+    world.apply(Op::SetSecretRollout(crate::objects::SetSecretRollout {
+        safe: false,
+    }));
     world.apply(create_secret("pw", "pw", b"hunter2"));
     world.apply(create_secret("key", "key", b"key"));
     world.apply(create_config("conf", "conf", b"conf"));

@@ -121,6 +121,10 @@ impl VersionHistory {
         if has_changed && self.current != self.last {
             (self.reverted_at, self.reverted_to) = (Some(stamp.time), self.current);
         }
+        // This matters only once a deploy has created a version at feature level 19.
+        if self.supplied_in != 0 {
+            self.supplied_in = stamp.version;
+        }
         // A deploy doesn't undo a manual rollback, so it has nothing to wait for.
         if self.rolled_back_manually().is_some() {
             self.deployed_in = 0;
@@ -184,18 +188,18 @@ impl VersionHistory {
         rest.filter(|number| !in_use.contains(number)).collect()
     }
 
-    /// Returns true if a deploy created a version between `held` and the current one, in either order.
-    pub(crate) fn has_deploy_since(&self, held: u64) -> bool {
-        let (low, high) = (held.min(self.current), held.max(self.current));
+    /// Returns true if a deploy created a version between `held` and `target`, in either order.
+    pub(crate) fn has_deploy_between(&self, held: u64, target: u64) -> bool {
+        let (low, high) = (held.min(target), held.max(target));
         (self.versions.iter())
             .any(|version| version.deployed && low < version.number && version.number <= high)
     }
 
-    /// Returns true if a task that has `held` must be replaced, because the author of the current
-    /// version, or of the version being rolled back, requested that.
-    pub(crate) fn replaces(&self, held: u64) -> bool {
-        let newer = self.version(held.max(self.current));
-        held != self.current && newer.is_some_and(|version| version.replaces_tasks)
+    /// Returns true if a task that has `held` must be replaced, because the author of `target`, or
+    /// of the version being rolled back, requested that.
+    pub(crate) fn replaces(&self, held: u64, target: u64) -> bool {
+        let newer = self.version(held.max(target));
+        held != target && newer.is_some_and(|version| version.replaces_tasks)
     }
 
     /// Lists the current version, then successive rollback targets, then the rejected versions.
@@ -213,7 +217,7 @@ impl VersionHistory {
         versions
     }
 
-    fn is_usable(&self, version: &VersionRecord) -> bool {
+    pub(crate) fn is_usable(&self, version: &VersionRecord) -> bool {
         // Before feature level 10, a manual rollback didn't mark the version that it replaced.
         let was_rolled_back = version.last_current == 0 && version.number > self.current;
         !version.is_rejected() && !was_rolled_back

@@ -12,7 +12,7 @@ use zeroize::Zeroizing;
 use crate::{
     PayloadId, Refusal,
     objects::{
-        ChangeVersions, EarlierVersion, Task, VersionRecord, names::name_of,
+        ChangeVersions, EarlierVersion, Service, Task, VersionRecord, names::name_of,
         templates::check_payload_template, version_change::Change,
     },
     shell_word,
@@ -220,6 +220,15 @@ impl State {
             User::Task(id) => Some(self.task(id)?.service_id.as_str()),
             User::Service(id) => Some(id.as_str()),
         })
+    }
+
+    /// Like [`State::services_using`], but returns each service once, ordered by ID.
+    pub(crate) fn distinct_services_using(
+        &self,
+        object: PayloadId<'_>,
+    ) -> impl Iterator<Item = &Service> {
+        let ids = BTreeSet::from_iter(self.services_using(object)).into_iter();
+        ids.filter_map(|id| self.service(id).map(AsRef::as_ref))
     }
 
     /// Returns the secrets and configs that have a version history.

@@ -1,6 +1,6 @@
 //! The model behind secret and config versions.
 //!
-//! The state records five kinds of facts, and everything else is derived from them:
+//! The state records these kinds of facts, and everything else is derived from them:
 //!
 //! | Fact | Recorded in | Written by |
 //! |---|---|---|
@@ -9,6 +9,8 @@
 //! | What a task was *ordered* to have | `TaskVersions.versions` | Task creation or `OrderVersions` |
 //! | What its node *confirmed* | `VersionReport` | The node |
 //! | Which changes the task *received* | `TaskVersions.received` | Task creation or a confirmation |
+//! | Whether the task has *read* each change | `TaskVersions.awaited_reads` | A report or `MarkUnread` |
+//! | Which versions a spec was *deployed* with | `Service.deployed` | A deploy or a service update |
 //!
 //! A task *holds* the versions that its node confirmed, or those that it started with. Status
 //! output, pruning, and blame for failures all use what a task holds, never what it was ordered to
@@ -25,6 +27,7 @@
 //! This module records the facts. [`crate::plan::plan_versions`] acts on them, and its model test
 //! checks the invariants.
 
+mod choice;
 mod gap;
 mod lifetimes;
 mod node;
@@ -43,6 +46,7 @@ mod unsaved;
 mod unsaved_tests;
 
 pub use crate::state::history::current_version;
+pub(crate) use choice::{Choice, deployed_version};
 pub use gap::OverwriteBlocker;
 pub(crate) use gap::can_change;
 pub use node::FileWork;
@@ -53,7 +57,7 @@ pub use orders::{
 };
 pub(crate) use orders::{order_number, version_in};
 pub(crate) use policy::{has_label, parse_labels, policy_of, update_monitor};
-pub use reads::lacks_read;
+pub(crate) use reads::{awaited_read, lacks_read};
 pub(crate) use received::{held_versions, last_received_change};
 pub(crate) use rejection::ROLLED_BACK;
 pub(crate) use supplied::Supplied;

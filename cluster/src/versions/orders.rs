@@ -181,20 +181,18 @@ impl<'a> Versions<'a> {
         }))
     }
 
-    /// Returns true if a task's files have the current versions of all its secrets and configs.
+    /// Returns true if a task's files have the versions that it should have.
     pub(crate) fn holds_current_versions(self, task: &Task) -> bool {
         // Fast path: in most clusters, no secret or config has ever changed.
         self.state.versioned.is_empty()
             || !has_unverified_files(task)
-                && objects_of(task).all(|object| {
-                    held_version(task, object.id) == self.state.current_version(object)
-                })
+                && objects_of(task)
+                    .all(|object| held_version(task, object.id) == self.target(task, object))
     }
 
     /// Returns true if the managers have already requested all current versions for a task.
     pub(crate) fn has_current_order(self, task: &Task) -> bool {
-        objects_of(task)
-            .all(|object| wanted_version(task, object.id) == self.state.current_version(object))
+        objects_of(task).all(|object| wanted_version(task, object.id) == self.target(task, object))
     }
 
     /// Returns true if a task needs a version update and no operator decision is blocking it.
@@ -269,10 +267,11 @@ impl<'a> Versions<'a> {
     /// Returns the versions that a new task starts with. The planner has already set `received` to
     /// the versions that the task's predecessor had.
     pub(crate) fn first_order(self, task: &Task) -> Option<Box<TaskVersions>> {
-        let versions = list_versions(task, |object| self.state.current_version(object));
+        let versions = list_versions(task, |object| self.choice_for(task, object).new);
         let planned = task.contents();
         let mut order = TaskVersions {
             failures: planned.failures.filter(|_| self.state.records_evidence()),
+            keeps_node: planned.keeps_node && self.state.enforces_versions(),
             versions,
             ..TaskVersions::default()
         };
@@ -285,10 +284,10 @@ impl<'a> Versions<'a> {
         (order != TaskVersions::default()).then(|| Box::new(order))
     }
 
-    /// Builds a request to update a task's files to the current versions.
+    /// Builds a request to update a task's files to its service's versions.
     pub(crate) fn new_order(self, task: &Task, signal: &str, stamp: &Stamp) -> TaskVersions {
         let mut order = task.contents().clone();
-        let versions = list_versions(task, |object| self.state.current_version(object));
+        let versions = list_versions(task, |object| self.version_to_order(task, object));
         let ordered = std::mem::replace(&mut order.versions, versions);
         if !self.state.records_version_history() {
             if is_confirmed(task) {

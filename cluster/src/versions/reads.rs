@@ -2,11 +2,11 @@
 
 use super::{Versions, held_version, objects_of, report_of};
 use crate::{
-    PayloadId, RELEASE_0_4_LEVEL,
+    PayloadId, RELEASE_0_4_LEVEL, RELEASE_0_6_LEVEL,
     objects::{
         AwaitedRead, NodeState, ReadState, Task, TaskStatus, VersionReport, nodes::node_state,
     },
-    state::feature_level::reported_feature_level,
+    state::{feature_level::reported_feature_level, meta::Stamp},
 };
 
 /// Returns what the managers know about reads of a file that changed while the task was running.
@@ -17,25 +17,29 @@ pub(crate) fn awaited_read<'a>(task: &'a Task, object_id: &str) -> Option<&'a Aw
 
 /// Returns true if a task may have read an earlier version, and its node has seen no read of the
 /// version that the task holds.
-pub fn lacks_read(task: &Task, object_id: &str) -> bool {
+pub(crate) fn lacks_read(task: &Task, object_id: &str) -> bool {
     awaited_read(task, object_id).is_some_and(|read| read.is_required && read.read_at.is_none())
+}
+
+/// Returns what a task's node last reported about reads of the version that the task holds.
+fn reported_read(task: &Task, object_id: &str) -> ReadState {
+    let version = held_version(task, object_id);
+    let mut reads = report_of(task).into_iter().flat_map(|report| &report.reads);
+    let read = reads.find(|read| read.object_id == object_id && read.version == version);
+    read.map_or(ReadState::Unknown, |read| read.state())
 }
 
 impl Versions<'_> {
     /// Returns whether a task has read the version of a secret or config that it holds.
     pub fn read_state(self, task: &Task, object_id: &str) -> ReadState {
-        let version = held_version(task, object_id);
-        let mut reads = report_of(task).into_iter().flat_map(|report| &report.reads);
-        let read = reads.find(|read| read.object_id == object_id && read.version == version);
         // A node that is offline or was downgraded wouldn't report a read.
         let is_watched = self.state.node(&task.node_id).is_some_and(|node| {
             node_state(node) == NodeState::Ready
                 && reported_feature_level(node) >= Some(RELEASE_0_4_LEVEL)
         });
-        match read.map(|read| read.state()) {
-            Some(ReadState::Read) => ReadState::Read,
-            Some(ReadState::Unread) if is_watched => ReadState::Unread,
-            _ => ReadState::Unknown,
+        match reported_read(task, object_id) {
+            ReadState::Unread if !is_watched => ReadState::Unknown,
+            state => state,
         }
     }
 
@@ -47,6 +51,52 @@ impl Versions<'_> {
             .peekable();
         holders.peek().is_some()
             && holders.all(|task| self.read_state(task, object.id) == ReadState::Unread)
+    }
+
+    /// Returns true if a task that has ended certainly never opened its version of an object.
+    /// Earlier releases don't bring a task's reads up to date when it exits.
+    pub(crate) fn ended_unread(self, task: &Task, object_id: &str) -> bool {
+        let node = self.state.node(&task.node_id);
+        reported_read(task, object_id) == ReadState::Unread
+            && node.and_then(|node| reported_feature_level(node)) >= Some(RELEASE_0_6_LEVEL)
+    }
+
+    /// Starts waiting for reads of the files that a report confirms, and records the first reads.
+    pub(crate) fn record_reads(self, old: &Task, new: &mut Task, stamp: &Stamp) {
+        if new.contents.is_none() || !self.state.enforces_versions() {
+            return;
+        }
+        let completed = |task| report_of(task).map_or(0, |report| report.changed);
+        let mut reads = new.contents().awaited_reads.clone();
+        for object in objects_of(old).filter(|_| completed(new) > completed(old)) {
+            let (id, held) = (object.id, held_version(new, object.id));
+            let (before, after) = (reported_read(old, id), reported_read(new, id));
+            // One report can cover both an update and its rollback.
+            let has_changed = held != held_version(old, id)
+                || before == ReadState::Read && after != ReadState::Read;
+            let Some(history) = self.state.history(object).filter(|_| has_changed) else {
+                continue;
+            };
+            reads.retain(|read| read.object_id != id);
+            // Versions from before feature level 19 never cause a replacement, unless the task
+            // returns to one after it may have read a later version.
+            let is_enforced = |number| history.version(number).is_some_and(|it| it.is_enforced);
+            if is_enforced(held) || is_enforced(history.last) && before != ReadState::Unread {
+                let mut unopened = report_of(new).into_iter().flat_map(|it| &it.unopened);
+                reads.push(AwaitedRead {
+                    object_id: id.to_owned(),
+                    since: Some(stamp.time),
+                    is_required: !unopened.any(|other| other == id),
+                    ..AwaitedRead::default()
+                });
+            }
+        }
+        for read in reads.iter_mut().filter(|read| read.read_at.is_none()) {
+            if reported_read(new, &read.object_id) == ReadState::Read {
+                (read.read_at, read.is_overdue) = (Some(stamp.time), false);
+            }
+        }
+        new.contents.get_or_insert_default().awaited_reads = reads;
     }
 
     /// Keeps at most one read for each of the task's objects.

@@ -9,7 +9,7 @@ use waxseal_cluster::{
     objects::{ReadState, Secret, Task},
     plan::{
         DeliveryState, Exclusion, RolloutStatus, delivery_state, exclusion, image_check_problem,
-        monitoring_left,
+        is_exempt, monitoring_left,
     },
     service_name, shell_word, task_name,
     versions::{OverwriteBlocker, is_confirmed, objects_of, order_problem, report_of},
@@ -31,6 +31,7 @@ pub(super) fn task_version(
     let since = since.or(task.meta().created_at);
     let delivery = delivery_state(state, task, object);
     let blockers = state.versions().overwrite_blockers(task);
+    let exempt = is_exempt(state, task);
     let ignores_certificate =
         delivery == DeliveryState::Current && state.version_before_unread(task, object).is_some();
     TaskVersion {
@@ -43,9 +44,9 @@ pub(super) fn task_version(
         node: node_of(state, task),
         version: held_version(task, object.id),
         since: timestamp_text(since.as_ref()),
-        pending: delivery.is_pending() || ignores_certificate,
+        pending: delivery.is_pending() || ignores_certificate && !exempt,
         skipped: exclusion(state, task, object, now).is_some(),
-        exempt: false,
+        exempt,
         monitoring_secs: monitoring_left(state, task, object, now).map(|left| {
             left.whole_seconds().unsigned_abs() + u64::from(left.subsec_nanoseconds() > 0)
         }),
@@ -64,25 +65,40 @@ pub(super) fn task_version(
                 shell_word(service.map_or("", |service| service_name(service)))
             )
         } else {
-            explain(state, task, object.id, delivery)
+            explain(state, task, object, delivery)
         },
         newer: blockers.contains(&(object, OverwriteBlocker::Newer)),
     }
 }
 
-fn explain(state: &State, task: &Task, id: &str, delivery: DeliveryState) -> String {
+fn explain(state: &State, task: &Task, object: PayloadId<'_>, delivery: DeliveryState) -> String {
+    let (id, service) = (object.id, shell_word(&task.service_annotations().name));
     let reported = order_problem(task).map(|report| report.problem.as_str());
     let text = match (delivery, reported) {
         (DeliveryState::Current, _) => "",
         (DeliveryState::Starting, _) => "the task is starting",
+        (DeliveryState::Unread, _) => "waiting for the program to read the file",
+        (DeliveryState::Ignored(blocker), _) => {
+            return format!(
+                "it hasn't read the file, and can't be replaced because {blocker}; make its program \
+                 reload the file, or run `docker service update --force {service}`"
+            );
+        }
+        (DeliveryState::Undeployed, _) => {
+            "its service keeps the version that it was deployed with; deploy the stack again to \
+             update it"
+        }
         (DeliveryState::InPlace, reported) => reported.unwrap_or_default(),
         (DeliveryState::Replaced, Some(problem)) => {
             return format!("the task will be replaced: {problem}");
         }
-        (DeliveryState::Replaced, None) => "the task will be replaced",
-        (DeliveryState::Waiting, _) => {
-            "waiting while a safe rollout tries the new data on another task"
+        (DeliveryState::Replaced, None)
+            if held_version(task, id) == state.current_version(object) =>
+        {
+            "the task will be replaced, because it hasn't read the file"
         }
+        (DeliveryState::Replaced, None) => "the task will be replaced",
+        (DeliveryState::Waiting, _) => "waiting while another task tries the new data",
         (DeliveryState::Stopping, _) => "the task is stopping",
         (DeliveryState::Offline, _) => "its node is offline",
         (DeliveryState::Unchecked, _) => {
@@ -197,9 +213,14 @@ pub(super) fn rollouts(state: &State, scope: &Scope) -> Vec<Rollout> {
         let tasks = state.tasks_with(object);
         for task in tasks.filter(|task| scope.sees::<Task>(state, task)) {
             rollout.tasks += 1;
-            if held_version(task, id) == version {
+            let delivery = delivery_state(state, task, object);
+            let is_unread = matches!(
+                delivery,
+                DeliveryState::Unread | DeliveryState::Ignored(_) | DeliveryState::Replaced
+            );
+            if held_version(task, id) == version && !is_unread {
                 rollout.updated_tasks += 1;
-            } else if !delivery_state(state, task, object).is_pending() {
+            } else if !delivery.is_pending() {
                 rollout.blocked_tasks += 1;
             }
         }

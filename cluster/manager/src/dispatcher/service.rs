@@ -316,8 +316,7 @@ impl dispatcher_server::Dispatcher for Dispatcher {
         request: Request<HeartbeatRequest>,
     ) -> Result<Response<HeartbeatResponse>, Status> {
         let session = self.session(&request, &request.get_ref().session_id)?;
-        let period = jittered(self.period());
-        session.beat(period);
+        let period = session.beat(jittered(self.period()));
         self.confirm_keys(&session);
         if request.get_ref().is_released {
             self.confirm_release(&session.node_id);

@@ -82,6 +82,9 @@ pub(crate) struct Session {
     awake_clock: Arc<AwakeClock>,
 }
 
+/// Keeps an awaited heartbeat from arriving too early, and its period from being zero.
+const AWAITED_BEAT_MARGIN: Duration = Duration::from_millis(10);
+
 /// A node's last heartbeat. Times come from [`AwakeClock::now`].
 #[derive(Clone, Copy, Debug)]
 struct Beat {
@@ -89,6 +92,8 @@ struct Beat {
     period: Duration,
     /// Times of another process's first and latest requests for this node's session.
     contested: Option<(Duration, Duration)>,
+    /// When a rollout needs to hear from the node.
+    awaited: Option<Duration>,
 }
 
 /// State of the process that owns a node's session when another process requests it.
@@ -143,10 +148,20 @@ impl Session {
     }
 
     /// Records a heartbeat. The next one is due within `period`.
-    pub(crate) fn beat(&self, period: Duration) {
+    ///
+    /// Returns the time until the next heartbeat, which is shorter than `period` if one is awaited
+    /// earlier. The node's timeout still follows from `period`.
+    pub(crate) fn beat(&self, period: Duration) -> Duration {
         let mut beat = self.beat.lock();
         beat.last = self.awake_clock.now();
         beat.period = period;
+        let left = beat.awaited.and_then(|at| at.checked_sub(beat.last));
+        left.map_or(period, |left| period.min(left + AWAITED_BEAT_MARGIN))
+    }
+
+    /// Asks for a heartbeat just after this much time has passed.
+    pub(crate) fn await_beat(&self, delay: Duration) {
+        self.beat.lock().awaited = self.awake_clock.now().checked_add(delay);
     }
 
     /// Marks the session as stored in the node's record.
@@ -331,6 +346,7 @@ impl Sessions {
                 last: self.awake_clock.now(),
                 period,
                 contested: None,
+                awaited: None,
             }),
             awake_clock: Arc::clone(&self.awake_clock),
         });

@@ -200,6 +200,11 @@ impl Reconciler {
                 .extend(self.images.resolve(state, &mut plan.lookups));
             plan
         });
+        for (node_id, at) in &plan.heartbeats {
+            if let Some(session) = self.sessions.for_node(node_id) {
+                session.await_beat((*at - now).unsigned_abs());
+            }
+        }
         let is_due = !plan.ops.is_empty();
         for op in plan.ops {
             self.propose(op).await?;

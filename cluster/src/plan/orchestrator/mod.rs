@@ -257,7 +257,7 @@ fn add_task(
     if view.state.feature_level() >= RELEASE_0_4_LEVEL {
         task.set_origin(origin);
     }
-    task.contents = versions::inherited_versions(view.state, service, &slot.tasks, &task);
+    versions::inherit(view.state, service, &slot.tasks, &mut task);
     // The spec comes from the state, where it is sealed, but a command needs plaintext.
     view.state.open_in(task.spec.as_mut());
     draft.changes.create(task);

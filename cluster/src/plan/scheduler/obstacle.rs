@@ -131,6 +131,23 @@ pub fn service_obstacle<'a>(
     Some(obstacle(state, &task))
 }
 
+/// Returns true if a task's node can run another task with the same spec in the task's slot.
+/// `overlaps` is true if both tasks must run at the same time.
+pub(in crate::plan) fn fits_successor(state: &State, task: &Task, overlaps: bool) -> bool {
+    let found = TaskRequirements::from_task(task, state).zip(state.node(&task.node_id));
+    found.is_some_and(|(needs, node)| {
+        let competes = task.spec().resources().reservations.is_some()
+            || task.spec().placement().max_replicas > 0
+            || host_ports(task).next().is_some();
+        let has_space = || match obstacle_on(state, task, &needs, node) {
+            Obstacle::Transition => true,
+            Obstacle::Predecessor => !overlaps,
+            _ => false,
+        };
+        needs.unfit(&Load::new(node)).is_none() && (!competes || has_space())
+    })
+}
+
 fn obstacle_on<'a>(
     state: &'a State,
     task: &Task,

@@ -38,7 +38,7 @@ impl<'a> ServiceView<'a> {
         objects_of(task).filter_map(move |object| self.attempt(task, object))
     }
 
-    /// Returns the service's attempts with an object's current version.
+    /// Returns the service's attempts with its version of an object.
     pub(super) fn current_attempts(
         &'a self,
         object: PayloadId<'_>,
@@ -51,7 +51,13 @@ impl<'a> ServiceView<'a> {
 }
 
 impl Attempt<'_> {
+    /// Returns true if this is the version that is rolled out to the service.
     pub(super) fn is_current(&self) -> bool {
+        self.version.number == self.view.choice(self.object).running
+    }
+
+    /// Returns true if this is the object's current version, which the service may not have yet.
+    pub(super) fn is_latest(&self) -> bool {
         self.version.number == self.history.current
     }
 
@@ -78,8 +84,10 @@ impl Attempt<'_> {
         self.view.is_on_trial(self.object, self.version)
     }
 
-    /// Returns true unless the service ignores failures with this version.
+    /// Returns true unless the service ignores failures with this version. A version that has
+    /// invalidated its predecessors can't be rejected, but a waiting client learns of a failure.
     pub(super) fn is_monitored(&self) -> bool {
-        self.view.on_failure(self.object, self.version) != OnFailure::Continue
+        self.view.failure_action(self.version) != OnFailure::Continue
+            && (self.version.number > self.history.valid_from || self.version.is_enforced)
     }
 }

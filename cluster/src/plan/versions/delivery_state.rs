@@ -3,7 +3,7 @@
 
 use waxseal_secrets::{Mode, OnFailure};
 
-use super::{ServiceView, resumes_update};
+use super::{RestartBlocker, ServiceView, restart::may_need_restart, resumes_update};
 use crate::{
     PayloadId, State, held_version,
     objects::{
@@ -14,8 +14,8 @@ use crate::{
     },
     observed_state,
     versions::{
-        OverwriteBlocker, can_change, has_unverified_files, is_confirmed, objects_of, order_number,
-        order_problem,
+        OverwriteBlocker, can_change, has_unverified_files, is_confirmed, lacks_read, objects_of,
+        order_number, order_problem,
     },
     wanted_version,
 };
@@ -27,6 +27,13 @@ pub enum DeliveryState {
     Current,
     /// The task is starting with the current version.
     Starting,
+    /// The task holds the current version, and is replaced unless it reads that version soon.
+    Unread,
+    /// The task holds the current version, but hasn't read it and can't be replaced.
+    Ignored(RestartBlocker),
+    /// The task keeps the version that its service was deployed with, because a later deploy didn't
+    /// update the service, or the service was rolled back.
+    Undeployed,
     /// The task's files will change in place.
     InPlace,
     /// The task will be replaced.
@@ -56,10 +63,12 @@ pub enum DeliveryState {
 impl DeliveryState {
     /// Returns true if the task will get the version, or stop, without operator action.
     pub fn is_pending(self) -> bool {
-        use DeliveryState::{InPlace, Offline, Replaced, Starting, Stopping, Unchecked, Waiting};
+        use DeliveryState::{
+            InPlace, Offline, Replaced, Starting, Stopping, Unchecked, Unread, Waiting,
+        };
         matches!(
             self,
-            Starting | InPlace | Replaced | Stopping | Offline | Unchecked | Waiting
+            Starting | Unread | InPlace | Replaced | Stopping | Offline | Unchecked | Waiting
         )
     }
 }
@@ -67,7 +76,7 @@ impl DeliveryState {
 /// Returns the delivery state for one secret or config of a task that hasn't terminated.
 pub fn delivery_state(state: &State, task: &Task, object: PayloadId<'_>) -> DeliveryState {
     let blockers = state.versions().overwrite_blockers(task);
-    let current = state.current_version(object);
+    let current = state.versions().target(task, object);
     let may_change = wanted_version(task, object.id) != current
         || state.versions().is_unchecked(task)
         || has_unverified_files(task)
@@ -76,19 +85,21 @@ pub fn delivery_state(state: &State, task: &Task, object: PayloadId<'_>) -> Deli
             && order_problem(task).is_none()
             && can_change(state, task);
     let is_blocked = blockers.iter().any(|(blocked, _)| blocked.id == object.id);
+    let view = ServiceView::from_task(state, task).filter(|_| is_wanted(task));
     if held_version(task, object.id) == current && !may_change && !is_blocked {
         let has_files = observed_state(task) == TaskState::Running
             || order_number(task) != 0 && is_confirmed(task);
-        return if has_files {
-            DeliveryState::Current
-        } else {
-            DeliveryState::Starting
+        return match view {
+            _ if !has_files => DeliveryState::Starting,
+            Some(view) => view.state_with_version(task, object),
+            None if lacks_read(task, object.id) => DeliveryState::Stopping,
+            None => DeliveryState::Current,
         };
     }
-    let Some(service) = state.service(&task.service_id).filter(|_| is_wanted(task)) else {
+    let Some(view) = view else {
         return DeliveryState::Stopping;
     };
-    let view = ServiceView::new(state, service);
+    let service = view.service;
     match view.method(task) {
         DeliveryState::Replaced if is_update_paused(state, service) => DeliveryState::UpdatePaused,
         DeliveryState::Replaced if is_node_paused(state, task) => DeliveryState::NodePaused,
@@ -102,10 +113,11 @@ pub fn delivery_state(state: &State, task: &Task, object: PayloadId<'_>) -> Deli
     }
 }
 
-/// Returns true if an update must replace the task because of its secrets and configs.
+/// Returns true if an update must replace the task because of its secrets, configs, or identity.
 pub fn is_replaced(state: &State, service: &Service, task: &Task) -> bool {
-    !state.versions().holds_current_versions(task)
-        && ServiceView::new(state, service).method(task) == DeliveryState::Replaced
+    let view = || ServiceView::new(state, service);
+    !state.versions().holds_current_versions(task) && view().method(task) == DeliveryState::Replaced
+        || may_need_restart(task) && view().is_restarted(task)
 }
 
 pub(super) fn is_reachable(state: &State, task: &Task) -> bool {
@@ -131,6 +143,21 @@ pub(super) fn is_update_paused(state: &State, service: &Service) -> bool {
 }
 
 impl ServiceView<'_> {
+    /// Returns the state of a task whose file has the version that the task should have.
+    fn state_with_version(&self, task: &Task, object: PayloadId<'_>) -> DeliveryState {
+        if self.choice(object).running != self.state.current_version(object) {
+            DeliveryState::Undeployed
+        } else if !self.awaits_read(task, object) {
+            DeliveryState::Current
+        } else if !is_reachable(self.state, task) {
+            DeliveryState::Offline
+        } else if !self.is_overdue(task, object) {
+            DeliveryState::Unread
+        } else {
+            (self.restart_blocker(task)).map_or(DeliveryState::Replaced, DeliveryState::Ignored)
+        }
+    }
+
     /// Returns how a task will get the current versions that it doesn't have yet.
     pub(super) fn method(&self, task: &Task) -> DeliveryState {
         if observed_state(task) < TaskState::Assigned {
@@ -198,12 +225,12 @@ impl ServiceView<'_> {
     }
 
     /// Returns the mode for a task. Deploys default to replacing tasks, because most programs read
-    /// their files only once.
+    /// their files only once. A task with an old spec never gets the files of the new one.
     fn mode(&self, task: &Task) -> Mode {
+        let is_deploy = || self.any_file(task, VersionHistory::has_deploy_between);
         let replaces = !self.forbids_replacement()
             && (self.any_file(task, VersionHistory::replaces)
-                || self.rules.signal.is_none()
-                    && self.any_file(task, VersionHistory::has_deploy_since));
+                || is_deploy() && (self.rules.signal.is_none() || !self.has_current_spec(task)));
         if replaces {
             Mode::Rolling
         } else {
@@ -215,22 +242,29 @@ impl ServiceView<'_> {
         is_job(self.service) || matches!(self.rules.mode, Mode::InPlace | Mode::Pin)
     }
 
-    /// Calls `test` with the history of each of a task's files, and the version that the task has.
-    pub(super) fn any_file(&self, task: &Task, test: fn(&VersionHistory, u64) -> bool) -> bool {
+    /// Calls `test` with the history of each of a task's files, the version that the task has, and
+    /// the version that it should have.
+    pub(super) fn any_file(
+        &self,
+        task: &Task,
+        test: fn(&VersionHistory, u64, u64) -> bool,
+    ) -> bool {
         objects_of(task).any(|object| {
-            (self.state.history(object))
-                .is_some_and(|history| test(history, held_version(task, object.id)))
+            self.state.history(object).is_some_and(|history| {
+                let target = self.state.versions().target(task, object);
+                test(history, held_version(task, object.id), target)
+            })
         })
     }
 
-    /// Returns true if a current version was rejected and the task doesn't have it yet.
+    /// Returns true if one of the service's versions was rejected and the task doesn't have it yet.
     fn is_held_back(&self, task: &Task) -> bool {
         objects_of(task).any(|object| {
-            let current = self.state.history(object).and_then(|it| it.current());
-            current.is_some_and(|it| {
+            self.version(object).is_some_and(|it| {
                 it.is_rejected()
                     && held_version(task, object.id) != it.number
-                    && self.on_failure(object, it) != OnFailure::Continue
+                    && (self.on_failure(object, it) != OnFailure::Continue
+                        || self.choice(object).new != it.number)
             })
         })
     }

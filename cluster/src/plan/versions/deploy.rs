@@ -27,28 +27,24 @@ use crate::{
     service_name,
     state::history::DEPLOY_WAIT_SECS,
     version_of,
-    versions::{objects_of, stack_of},
+    versions::objects_of,
 };
 
-/// How long tasks wait after a deploy has changed a file. The Docker CLI sends each file and each
-/// service in a separate request, and a certificate must not reach a task without its key.
+/// How long services outside a stack wait after its deploy has changed a file. The Docker CLI sends
+/// each file in a separate request, and a certificate must not reach a task without its key. The
+/// stack's own services get all of their files together, when the deploy updates them.
 const DEPLOY_QUIET_TIME: Duration = Duration::seconds(2);
-
-/// After a deploy changes a file, how long to wait for the same deploy to update the service. The
-/// old program may not work with the new file. The Docker CLI may query a registry before each
-/// service's update.
-const SERVICE_UPDATE_TIMEOUT: Duration = Duration::MINUTE;
 
 /// A secret or config, with its history.
 pub(super) type File<'a> = (PayloadId<'a>, &'a VersionHistory);
 
-/// Returns when the rollout may start, if a deploy just changed one of the service's files.
+/// Returns when the rollout may start, if another stack's deploy just changed one of the service's
+/// files.
 pub(crate) fn deploy_settles_at(
     state: &State,
     service: &Service,
     now: OffsetDateTime,
 ) -> Option<OffsetDateTime> {
-    let updated_at = opt_date_time(service.meta().updated_at.as_ref());
     let ends = objects_of_service(service).filter_map(|object| {
         let history = state.history(object)?;
         let created_at = history
@@ -57,13 +53,8 @@ pub(crate) fn deploy_settles_at(
         // Ignore times far in the future, which come from an incorrect clock.
         let deployed_at = opt_date_time(history.reverted_at.or(created_at).as_ref())
             .filter(|at| *at < after(now, DEPLOY_QUIET_TIME))?;
-        let is_in_stack = || ServiceView::new(state, service).is_in_stack(object);
-        let wait = if updated_at < Some(deployed_at) && is_in_stack() {
-            SERVICE_UPDATE_TIMEOUT
-        } else {
-            DEPLOY_QUIET_TIME
-        };
-        Some(after(deployed_at, wait))
+        let is_recorded = history.supplied_in != 0 && state.versions().is_in_stack(service, object);
+        (!is_recorded).then(|| after(deployed_at, DEPLOY_QUIET_TIME))
     });
     ends.max().filter(|until| *until > now)
 }
@@ -135,8 +126,7 @@ impl<'a> ServiceView<'a> {
 
     /// Returns true if the service belongs to the stack that deploys a secret or config.
     pub(super) fn is_in_stack(&self, object: PayloadId<'_>) -> bool {
-        stack_of(self.service.spec().annotations.as_ref())
-            == stack_of(self.state.payload_annotations(object))
+        self.state.versions().is_in_stack(self.service, object)
     }
 
     /// Returns the files that were just deployed with this service, but that only other stacks use.
@@ -176,7 +166,7 @@ impl<'a> ServiceView<'a> {
             let is_relevant = if has_failed(history) {
                 self.was_deployed_with(history) || !self.is_newer_than(object)
             } else {
-                !is_job(self.service)
+                !is_job(self.service) && self.choice(object).running == history.current
             };
             let is_safe = history
                 .version(history.last)
@@ -239,7 +229,7 @@ impl<'a> ServiceView<'a> {
             return Some(format!("{kind} {name} has changed, but {reason}"));
         }
         let is_blocked = |task: &Task| match delivery_state(self.state, task, object) {
-            DeliveryState::Paused | DeliveryState::Newer => true,
+            DeliveryState::Paused | DeliveryState::Newer | DeliveryState::Ignored(_) => true,
             DeliveryState::Unable | DeliveryState::NodePaused => {
                 !is_job(self.service) && self.has_current_spec(task)
             }
@@ -273,7 +263,7 @@ impl<'a> ServiceView<'a> {
         }
         has_failed(history)
             || (history.current()).is_some_and(|version| self.is_on_trial(object, version))
-            || self.blamed(Attempt::is_current).contains_key(object.id)
+            || self.blamed(Attempt::is_latest).contains_key(object.id)
             || !self.unjudged_exits(object).is_empty()
     }
 
@@ -294,7 +284,7 @@ impl<'a> ServiceView<'a> {
                 .is_some_and(|change| change.previous != history.current);
         }
         match delivery_state(self.state, task, object) {
-            DeliveryState::InPlace | DeliveryState::Replaced => true,
+            DeliveryState::InPlace | DeliveryState::Replaced | DeliveryState::Unread => true,
             DeliveryState::Offline | DeliveryState::Waiting => true,
             _ => monitoring_left(self.state, task, object, now).is_some_and(Duration::is_positive),
         }

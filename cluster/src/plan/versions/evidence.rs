@@ -51,6 +51,7 @@ impl Attempt<'_> {
     /// The first row that matches applies.
     pub(super) fn evidence(&self) -> Evidence {
         match outcome(self.task) {
+            Outcome::Live if self.read_deadline().is_some() => Evidence::None,
             Outcome::Live => self.monitored_until().map_or(Evidence::None, Evidence::For),
             Outcome::Stopped => Evidence::None,
             _ if !self.was_watched() => Evidence::None,
@@ -58,14 +59,26 @@ impl Attempt<'_> {
             _ if !self.worked_before() && self.changed_at().is_some() => Evidence::Deferred,
             _ if !self.worked_before() => Evidence::None,
             Outcome::Lost => Evidence::Deferred,
+            Outcome::Completed if !self.has_quit() => Evidence::None,
+            // The old value may be the cause, as when a password has changed on its server.
+            _ if self.ended_unread() => Evidence::Deferred,
             Outcome::Crashed
             | Outcome::Unhealthy {
                 is_clean_exit: false,
             } if self.has_other_cause() => Evidence::Deferred,
-            Outcome::Crashed | Outcome::Unhealthy { .. } => Evidence::Against,
-            Outcome::Completed if self.has_quit() => Evidence::Against,
-            Outcome::Completed => Evidence::None,
+            Outcome::Crashed | Outcome::Unhealthy { .. } | Outcome::Completed => Evidence::Against,
         }
+    }
+
+    /// Returns true if the task's program ended without having read any of its new versions. A
+    /// program that fails on a certificate may never open the key, so one read implicates them all.
+    pub(super) fn ended_unread(&self) -> bool {
+        let (view, task) = (self.view, self.task);
+        let is_unread = |it: &Attempt<'_>| view.state.versions().ended_unread(task, it.object.id);
+        self.version.is_enforced
+            && task.running_since.is_some()
+            && is_unread(self)
+            && (view.attempts(task)).all(|other| is_unread(&other) || !other.was_watched())
     }
 
     /// Returns true if the task's health checks have shown that the version works, so that the

@@ -43,7 +43,7 @@ pub(crate) fn awaits_verdict(state: &State, task: &Task) -> bool {
 /// Returns the reason if the leader is about to reject an object's current version.
 pub fn pending_rejection(state: &State, object: PayloadId<'_>) -> Option<(String, Rejection)> {
     ServiceView::users(state, object).find_map(|view| {
-        let (Attempt { task, .. }, _) = view.blamed(Attempt::is_current).remove(object.id)?;
+        let (Attempt { task, .. }, _) = view.blamed(Attempt::is_latest).remove(object.id)?;
         Some((describe_failure(task), Rejection::from_task(task)))
     })
 }
@@ -98,13 +98,13 @@ fn rollback(blamed: &Blamed<'_>, select: fn(&Attempt<'_>) -> bool) -> Option<Vec
 impl<'a> ServiceView<'a> {
     /// Rejects blamed versions that are no longer current.
     pub(super) fn reject_earlier_versions(&self) -> Option<Op> {
-        let blamed = self.blamed(|attempt| !attempt.is_current() && attempt.can_be_rejected());
+        let blamed = self.blamed(|attempt| !attempt.is_latest() && attempt.can_be_rejected());
         command((blamed.values()).map(|(it, _)| it.reject(Change::Reject(it.version.number))))
     }
 
     /// Reverts or pauses blamed versions that are current, if not already done.
     pub(super) fn reject_current_versions(&self) -> Option<Op> {
-        let mut blamed = self.blamed(Attempt::is_current);
+        let mut blamed = self.blamed(Attempt::is_latest);
         for (attempt, action) in blamed.clone().into_values() {
             for other in attempt.companions() {
                 blamed.entry(other.object.id).or_insert((other, action));
@@ -161,7 +161,10 @@ impl<'a> Attempt<'a> {
             Mode::Pin => OnFailure::Continue,
             _ => view.rules.on_failure,
         };
-        let is_blamed = is_untested && counts && self.evidence() == Evidence::Against;
+        let is_blamed = is_untested
+            && counts
+            && version.number > self.history.valid_from
+            && self.evidence() == Evidence::Against;
         view.history_to_judge(self.object).filter(|_| is_blamed)?;
         match action {
             OnFailure::Continue => None,
@@ -184,7 +187,7 @@ impl<'a> Attempt<'a> {
 
     pub(super) fn can_be_rejected(&self) -> bool {
         !self.version.is_rejected()
-            && (self.is_current() || self.view.state.records_version_history())
+            && (self.is_latest() || self.view.state.records_version_history())
     }
 
     /// Returns the versions that were created together with this one, either by a safe update or as
@@ -197,6 +200,7 @@ impl<'a> Attempt<'a> {
             let version =
                 (history.current()).filter(|version| version.began() == self.version.began())?;
             let is_related = version.rollout() == Rollout::Safe
+                || version.is_safe() && version.is_enforced && !version.deployed
                 || group(self.object.id).is_some_and(|other| Some(other) == group(object.id));
             (object.kind == self.object.kind && is_related && self.can_be_rejected()).then_some(
                 Attempt {

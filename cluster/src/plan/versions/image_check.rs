@@ -26,7 +26,7 @@ pub fn image_check_problem<'a>(
 ) -> Option<&'a str> {
     let check = stored_check(task).filter(|check| !check.problem.is_empty())?;
     let view = ServiceView::from_task(state, task)?;
-    let is_current = wanted_version(task, object.id) == state.current_version(object);
+    let is_current = wanted_version(task, object.id) == view.choice(object).running;
     (is_current && view.needs_image_check(task, object)).then_some(&check.problem)
 }
 
@@ -43,7 +43,7 @@ impl<'a> ServiceView<'a> {
     pub(super) fn is_unjudged(&self, task: &Task, object: PayloadId<'_>) -> bool {
         exited_on_its_own(task)
             && stored_check(task).is_none()
-            && wanted_version(task, object.id) == self.state.current_version(object)
+            && wanted_version(task, object.id) == self.choice(object).running
             && self.needs_image_check(task, object)
     }
 

@@ -13,14 +13,16 @@ mod image_check;
 #[cfg(test)]
 mod model;
 mod monitor;
+mod restart;
 mod retry;
 mod status;
 mod succession;
 #[cfg(test)]
 mod tests;
 mod trial;
+mod unread;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use time::OffsetDateTime;
 use waxseal_secrets::RolloutPolicy;
@@ -32,6 +34,7 @@ pub use self::{
     failure::pending_rejection,
     image_check::image_check_problem,
     monitor::{has_health_check, monitoring_left},
+    restart::{RestartBlocker, is_exempt, restart_blocker},
     status::{Exclusion, RolloutStatus, exclusion, rollout_status},
     succession::held_withdrawn_version,
     trial::{Contact, Contacts},
@@ -40,7 +43,7 @@ pub(super) use self::{
     deploy::deploy_settles_at,
     failure::awaits_verdict,
     retry::awaits_retry,
-    succession::{caused_update, inherited_versions, is_excused, is_retried},
+    succession::{caused_update, inherit, is_excused, is_retried},
     trial::{MAX_RESTART_WAIT, tasks_awaiting_trial},
 };
 use super::{
@@ -51,13 +54,13 @@ use super::{
 use crate::{
     PayloadId, Refusal, State, is_final,
     objects::{
-        OrderVersions, Service, ServiceSpec, Task, TaskState, command::Op, references::payloads_of,
-        tasks::is_wanted,
+        OrderVersions, Service, ServiceSpec, Task, TaskState, VersionRecord, command::Op,
+        references::payloads_of, tasks::is_wanted,
     },
     observed_state, version_of,
     versions::{
-        held_versions, is_confirmed, last_received_change, order_problem, parse_labels, policy_of,
-        report_of,
+        Choice, held_versions, is_confirmed, last_received_change, order_problem, parse_labels,
+        policy_of, report_of,
     },
 };
 
@@ -70,6 +73,8 @@ pub struct VersionPlan {
     pub lookups: Vec<ImageLookup>,
     /// When to plan again if nothing changes in the meantime.
     pub wake_at: Option<OffsetDateTime>,
+    /// By node ID, the time after which the next heartbeat lets a rollout continue.
+    pub heartbeats: BTreeMap<String, OffsetDateTime>,
 }
 
 impl VersionPlan {
@@ -112,6 +117,7 @@ pub fn plan_versions(state: &State, contacts: Contacts<'_>, now: OffsetDateTime)
     }
     for object in state.versioned() {
         trial::end_trials(state, object, contacts, now, &mut plan);
+        unread::mark_unread(state, object, contacts, now, &mut plan);
     }
     plan
 }
@@ -165,6 +171,15 @@ impl<'a> ServiceView<'a> {
     fn judges(state: &'a State, object: PayloadId<'a>) -> impl Iterator<Item = Self> {
         let users = Self::users(state, object);
         users.filter(move |view| view.uses(object) && view.history_to_judge(object).is_some())
+    }
+
+    fn choice(&self, object: PayloadId<'_>) -> Choice {
+        self.state.versions().choice(self.service, object)
+    }
+
+    /// Returns the version that is rolled out to the service, if the object has ever changed.
+    fn version(&self, object: PayloadId<'_>) -> Option<&'a VersionRecord> {
+        (self.state.history(object)?).version(self.choice(object).running)
     }
 
     fn uses(&self, object: PayloadId<'_>) -> bool {

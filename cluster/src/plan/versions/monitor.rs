@@ -18,8 +18,13 @@ use crate::{
         task::{running_since, status_time, stop_grace_period},
         times::{after, opt_date_time},
     },
-    versions::{can_change, has_label, report_of, update_monitor},
+    state::history::ROLLBACK_WINDOW_SECS,
+    versions::{awaited_read, can_change, has_label, report_of, update_monitor},
 };
+
+/// Outside a trial, up to this much of the wait for a read counts as monitoring, so that a program
+/// that polls its file doesn't slow down the rollout twice.
+const POLL_ALLOWANCE: Duration = Duration::SECOND;
 
 /// Returns how long a task's health check can take to fail, or zero if no check is known. If the
 /// task runs on a stock engine and the leader can't read its image, the result can be an estimate
@@ -88,8 +93,17 @@ impl ServiceView<'_> {
     /// Returns what happens if one of the service's tasks fails with a version.
     pub(super) fn on_failure(&self, object: PayloadId<'_>, version: &VersionRecord) -> OnFailure {
         let valid_from = self.state.history(object).map_or(0, |it| it.valid_from);
+        if version.number <= valid_from {
+            OnFailure::Continue
+        } else {
+            self.failure_action(version)
+        }
+    }
+
+    /// Like [`ServiceView::on_failure`], but assumes that the previous version still works.
+    pub(super) fn failure_action(&self, version: &VersionRecord) -> OnFailure {
         // A pinned service's new tasks get the version too, so a safe rollout watches them.
-        if self.rules.mode == Mode::Pin && !version.is_safe() || version.number <= valid_from {
+        if self.rules.mode == Mode::Pin && !version.is_safe() {
             OnFailure::Continue
         } else if self.overrides("failure-action", version) {
             self.rules.on_failure
@@ -128,8 +142,23 @@ impl Attempt<'_> {
     pub(super) fn monitored_until(&self) -> Option<OffsetDateTime> {
         let task = self.task;
         let began = running_since(task).max(self.changed_at())?;
+        let began =
+            (self.read_deadline().or(self.reaction_start())).map_or(began, |at| at.max(began));
         let has_run = task.running_since.is_some() || observed_state(task) == TaskState::Running;
         (has_run && !self.view.awaits_image_check(task)).then(|| after(began, self.period()))
+    }
+
+    /// Returns when the program's time to react began, if it has read the version in a changed file.
+    fn reaction_start(&self) -> Option<OffsetDateTime> {
+        let read = awaited_read(self.task, self.object.id)?;
+        let [since, read_at] = [read.since, read.read_at].map(|at| opt_date_time(at.as_ref()));
+        let (since, read_at) = since.zip(read_at)?;
+        let allowance = if self.is_on_trial() {
+            Duration::ZERO
+        } else {
+            POLL_ALLOWANCE.min(self.period() / 5)
+        };
+        ((read_at - since).whole_seconds() <= ROLLBACK_WINDOW_SECS).then(|| read_at - allowance)
     }
 
     /// Returns true if the task ended within its monitoring period, or before that began.

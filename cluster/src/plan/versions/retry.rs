@@ -66,9 +66,13 @@ impl ServiceView<'_> {
         let Some(failure) = retriable_failure(history) else {
             return false;
         };
-        let is_fixed = self.files().any(|(_, other)| {
+        let is_fixed = self.files().any(|(id, other)| {
             let is_replaced = other.current().is_some_and(|version| version.deployed);
+            // Until the deploy updates the service, it may still replace this file too.
+            let is_deployed =
+                self.service.spec_changed > other.deployed_in || !self.is_in_stack(id);
             !has_failed(other)
+                && is_deployed
                 && (is_replaced || other.reverted_at.is_some())
                 && (other.versions.iter())
                     .any(|version| version.failed_task().as_ref() == Some(&failure))

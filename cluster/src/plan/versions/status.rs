@@ -20,7 +20,7 @@ use crate::{
         task::{created_at, status_time},
         times::opt_date_time,
     },
-    service_name, task_name,
+    service_name, shell_word, task_name,
 };
 
 /// Why a rollout doesn't wait for a task. No such task is going to keep an old value.
@@ -87,6 +87,7 @@ pub fn rollout_status<'a>(
             Some(it) => untested = Some(it.describe_casualty()),
             None => has_survivor |= view.live_tasks().next().is_some(),
         }
+        failure = failure.or_else(|| view.blocked_trial(object));
         status.restarting += view.awaited_restarts(object, now) + view.unjudged_exits(object).len();
         let is_failing =
             |task: &&Task| view.is_failure(task) && view.keeps_failing(task, object, now);
@@ -133,6 +134,24 @@ impl<'a> ServiceView<'a> {
             .zip(since)
             .is_some_and(|(it, since)| it.was_tried_since(since))
             && self.has_current_spec(task)
+    }
+
+    /// Explains why the service's other tasks can't get a version, if the task that should try it
+    /// hasn't read it and can't be replaced.
+    fn blocked_trial(&self, object: PayloadId<'_>) -> Option<String> {
+        let version = self.version(object)?;
+        let mut tasks = self
+            .live_tasks()
+            .filter(|_| self.is_on_trial(object, version));
+        tasks.find_map(|task| match delivery_state(self.state, task, object) {
+            DeliveryState::Ignored(blocker) => Some(format!(
+                "task {} hasn't read it, and can't be replaced because {blocker}; make its program \
+                 reload the file, or run `docker service update --force {}`",
+                task_name(task),
+                shell_word(service_name(self.service))
+            )),
+            _ => None,
+        })
     }
 
     fn awaited_restarts(&self, object: PayloadId<'_>, now: OffsetDateTime) -> usize {

@@ -10,6 +10,7 @@ use super::{
     evidence::{Evidence, recent_exit},
     held_versions, last_received_change,
     monitor::has_health_check,
+    restart::kept_node,
 };
 use crate::{
     State, held_version, is_final,
@@ -26,22 +27,31 @@ use crate::{
     versions::objects_of,
 };
 
-/// Returns the secret and config versions that a new task's predecessor had. `slot` holds the
-/// earlier tasks, oldest first.
+/// Gives a new task what it inherits from its predecessor. `slot` holds the earlier tasks, oldest
+/// first.
+pub(crate) fn inherit(state: &State, service: &Service, slot: &[&Task], new: &mut Task) {
+    let runs = |task: &&&Task| is_wanted(task) && observed_state(task) == TaskState::Running;
+    let Some(old) = slot.iter().find(runs).or(slot.last()) else {
+        return;
+    };
+    let view = ServiceView::new(state, service);
+    new.contents = inherited_versions(&view, old, new);
+    // A replica that keeps failing may have a broken node.
+    let is_failing = is_final(old) && new.contents().failures.is_some();
+    if let Some(node_id) = kept_node(&view, old).filter(|_| new.node_id.is_empty() && !is_failing) {
+        node_id.clone_into(&mut new.node_id);
+        new.contents.get_or_insert_default().keeps_node = true;
+    }
+}
+
+/// Returns the secret and config versions that a new task's predecessor had.
 ///
 /// They are recorded when the new task is created, because by the time it fails, its predecessor
 /// may have been deleted or may still be stopping.
-pub(crate) fn inherited_versions(
-    state: &State,
-    service: &Service,
-    slot: &[&Task],
-    new: &Task,
-) -> Option<Box<TaskVersions>> {
-    let runs = |task: &&&Task| is_wanted(task) && observed_state(task) == TaskState::Running;
-    let old = *slot.iter().find(runs).or(slot.last())?;
+fn inherited_versions(view: &ServiceView<'_>, old: &Task, new: &Task) -> Option<Box<TaskVersions>> {
+    let (state, service) = (view.state, view.service);
     // Unless this is a restart, a terminated task may have stopped long ago for other reasons.
     let is_restart = exited_on_its_own(old) && old.spec_version == new.spec_version;
-    let view = ServiceView::new(state, service);
     let has_files = objects_of(new).next().is_some() && !is_job(service);
     let mut inherited = TaskVersions {
         failures: has_files.then(|| view.streak_after(old, status_time(new)))?,
@@ -61,6 +71,7 @@ pub(crate) fn inherited_versions(
     // Unchanged objects are included, because they can change before the task is assigned.
     let previous = shared.map(|object| {
         let is_unproven = observed_state(old) < TaskState::Starting
+            || view.is_overdue(old, object)
             || (view.attempt(old, object)).is_some_and(|attempt| {
                 attempt.version.is_rejected() || attempt.evidence() == Evidence::Deferred
             });
@@ -123,12 +134,16 @@ pub(crate) fn is_retried(state: &State, service: &Service, last: &Task) -> bool 
     };
     may_be_fixed
         && (held_withdrawn_version(state, last)
-            || view.any_file(last, VersionHistory::has_deploy_since))
+            || view.any_file(last, VersionHistory::has_deploy_between))
 }
 
-/// Returns true if a task has a version that was rejected and is no longer current.
+/// Returns true if a task has a version that was rejected, and that new tasks don't get.
 pub fn held_withdrawn_version(state: &State, task: &Task) -> bool {
-    held_versions(state, task).any(|(history, it)| it.number != history.current && it.is_rejected())
+    objects_of(task).any(|object| {
+        let held = held_version(task, object.id);
+        (state.history(object)).is_some_and(|history| history.is_rejected(held))
+            && held != state.versions().choice_for(task, object).new
+    })
 }
 
 /// Returns true if a task failed in an update that only secret or config changes triggered.
@@ -197,8 +212,10 @@ impl ServiceView<'_> {
         let earlier = task.contents().failures;
         let is_repeated = earlier.is_some() || recent_exit(task, ended) > Some(TaskState::New);
         let explains = |attempt: Attempt<'_>| {
-            let is_suspect =
-                outcome != Outcome::Lost && attempt.was_watched() && attempt.worked_before();
+            let is_suspect = outcome != Outcome::Lost
+                && attempt.was_watched()
+                && attempt.worked_before()
+                && !attempt.ended_unread();
             is_suspect || attempt.version.is_rejected() || attempt.is_overruled()
         };
         let counts = self.is_failure(task)

@@ -4,8 +4,9 @@ use super::*;
 use crate::{
     PayloadId,
     objects::{
-        ChangeVersions, Node, NodeState, ReportTasks, TaskReport, TaskStatus, UpdateService,
-        VersionChange, VersionReport, nodes::PLUGIN_VERSIONS, task_change, version_change::Change,
+        ChangeVersions, Node, NodeState, ReportTasks, SetSecretRollout, TaskReport, TaskStatus,
+        UpdateService, VersionChange, VersionReport, nodes::PLUGIN_VERSIONS, task_change,
+        version_change::Change,
     },
     testing::{
         at, change_tasks, describe, node, report, run, service_spec, status, task_of,
@@ -19,9 +20,14 @@ fn now(seconds: i64) -> OffsetDateTime {
 }
 
 /// Creates a service with these labels. Its tasks `t1` to `t3` run on a node that can change their
-/// files.
+/// files. The cluster doesn't use trials.
 fn world(labels: &[(&str, &str)]) -> State {
     let mut state = with_running_service();
+    run(
+        &mut state,
+        Op::SetSecretRollout(SetSecretRollout { safe: false }),
+    )
+    .unwrap();
     let mut worker: Node = node("w1", crate::objects::NodeRole::Worker);
     describe(
         &mut worker,
@@ -92,6 +98,7 @@ fn reports(state: &mut State, id: &str, seconds: i64, to: TaskState) {
             .as_ref()
             .map_or(0, |contents| contents.changed),
         at: Some(at(seconds)),
+        unopened: vec!["s1".into()],
         ..VersionReport::default()
     };
     let op = Op::ReportTasks(ReportTasks {
@@ -108,7 +115,7 @@ fn reports(state: &mut State, id: &str, seconds: i64, to: TaskState) {
 }
 
 #[test]
-fn all_tasks_follow_at_once_by_default() {
+fn all_tasks_follow_together_without_safe_rollouts() {
     let mut state = world(&[]);
     assert!(follows(&mut state, 1000).is_empty());
     update(&mut state, b"two");

@@ -18,7 +18,7 @@ use super::{
 use crate::{
     PayloadId, State, is_final,
     objects::{
-        EndTrials, Service, Task, TaskState, VersionHistory, VersionRecord,
+        EndTrials, ReadState, Service, Task, TaskState, VersionRecord,
         command::Op,
         tasks::{is_job, is_wanted},
     },
@@ -30,14 +30,15 @@ use crate::{
         task::{created_at, status_time},
         times::{after, opt_date_time},
     },
-    versions::{held_version, objects_of, wanted_version},
+    versions::{held_version, lacks_read, objects_of, wanted_version},
 };
 
 /// Minimum session length, which gives the node time to send its queued reports.
 const MIN_CONTACT: Duration = Duration::seconds(4);
 
-/// How often to check for the heartbeat that ends a trial.
-const HEARTBEAT_POLL_INTERVAL: Duration = Duration::milliseconds(500);
+/// How often to check for an awaited heartbeat. The interval grows as the heartbeat gets later.
+const MIN_POLL_INTERVAL: Duration = Duration::milliseconds(50);
+const MAX_POLL_INTERVAL: Duration = Duration::milliseconds(500);
 
 /// A trial uses a restarting replica instead of a working replica, unless the restart takes longer
 /// than this.
@@ -74,13 +75,38 @@ struct Trial<'a> {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Verdict {
+pub(super) enum Verdict {
     /// A task has succeeded with the version, or there is nothing to try.
     Passed,
     /// A result is expected, so the other services wait for it.
     UnderWay,
     /// No task can try the version now. This doesn't delay the other services.
     Stalled,
+}
+
+impl VersionPlan {
+    /// Returns true if a task's node has been in contact since this time, so that it would have
+    /// reported anything that happened before. Otherwise, arranges to check again.
+    pub(super) fn has_heard(
+        &mut self,
+        task: &Task,
+        since: OffsetDateTime,
+        contacts: Contacts<'_>,
+        now: OffsetDateTime,
+    ) -> bool {
+        let has_heard = contacts(&task.node_id).is_some_and(|contact| {
+            contact.length >= MIN_CONTACT && after(since, contact.silence) <= now
+        });
+        if !has_heard {
+            let interval = (now - since).clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL);
+            self.wake(Some(after(since.max(now), interval)));
+        }
+        if since > now {
+            let earliest = self.heartbeats.entry(task.node_id.clone()).or_insert(since);
+            *earliest = since.min(*earliest);
+        }
+        has_heard
+    }
 }
 
 /// Returns the IDs of a service's tasks that must not be changed or replaced until a trial ends.
@@ -101,7 +127,7 @@ pub(crate) fn tasks_awaiting_trial<'a>(
     waiting.map(|task| task.id.as_str()).collect()
 }
 
-/// Ends the trials of an object's current version that have passed.
+/// Ends the trials of an object's versions that have passed.
 pub(super) fn end_trials(
     state: &State,
     object: PayloadId<'_>,
@@ -109,29 +135,35 @@ pub(super) fn end_trials(
     now: OffsetDateTime,
     plan: &mut VersionPlan,
 ) {
-    let current = state.history(object).and_then(VersionHistory::current);
-    let Some(current) = current.filter(|version| !version.is_rejected()) else {
+    let Some(history) = state.history(object) else {
         return;
     };
-    let (mut passed, mut is_under_way) = (Vec::new(), false);
-    for service_id in &current.trials {
-        let view = state
-            .service(service_id)
-            .map(|service| ServiceView::new(state, service));
-        let verdict = view.map(|view| view.judge_trial(object, contacts, now, plan));
-        match verdict.unwrap_or(Verdict::Passed) {
-            Verdict::Passed => passed.push(service_id.clone()),
-            Verdict::UnderWay => is_under_way = true,
-            Verdict::Stalled => {}
+    for version in history.versions.iter().filter(|it| !it.is_rejected()) {
+        let (mut passed, mut is_under_way) = (Vec::new(), false);
+        for service_id in &version.trials {
+            let service = state.service(service_id);
+            let verdict = match service.map(|service| ServiceView::new(state, service)) {
+                Some(view) if view.choice(object).running == version.number => {
+                    view.judge_trial(object, contacts, now, plan)
+                }
+                None if version.number == history.current => Verdict::Passed,
+                // The service still needs its trial if it gets this version later.
+                _ => Verdict::Stalled,
+            };
+            match verdict {
+                Verdict::Passed => passed.push(service_id.clone()),
+                Verdict::UnderWay => is_under_way = true,
+                Verdict::Stalled => {}
+            }
         }
-    }
-    if !passed.is_empty() && !is_under_way {
-        plan.ops.push(Op::EndTrials(EndTrials {
-            object_id: object.id.to_owned(),
-            is_config: object.kind == Kind::Config,
-            version: current.number,
-            service_ids: passed,
-        }));
+        if !passed.is_empty() && !is_under_way {
+            plan.ops.push(Op::EndTrials(EndTrials {
+                object_id: object.id.to_owned(),
+                is_config: object.kind == Kind::Config,
+                version: version.number,
+                service_ids: passed,
+            }));
+        }
     }
 }
 
@@ -151,7 +183,7 @@ impl<'a> ServiceView<'a> {
     }
 
     fn version_on_trial(&self, object: PayloadId<'_>) -> Option<&'a VersionRecord> {
-        let current = self.state.history(object)?.current();
+        let current = self.version(object);
         current.filter(|version| self.is_on_trial(object, version) && !version.is_rejected())
     }
 
@@ -173,7 +205,9 @@ impl<'a> ServiceView<'a> {
             // An exit with 0 doesn't prove that the version works, so no other replica may take
             // over the trial.
             let keeps_trial = |attempt: Attempt<'_>| {
-                attempt.has_completed() && !is_job(self.service)
+                attempt.has_completed()
+                    && !is_job(self.service)
+                    && attempt.evidence() != Evidence::Deferred
                     || attempt.evidence() == Evidence::Against
             };
             let is_open = || is_reachable(self.state, task) && !is_node_paused(self.state, task);
@@ -196,20 +230,14 @@ impl<'a> ServiceView<'a> {
             (is_final(task) || is_new(task)) && self.streak_after(task, None).is_some()
                 || self.is_unplaceable(task)
         });
-        // The order doesn't depend on the object, so that concurrent trials choose the same task.
-        chosen.sort_by_cached_key(|task| {
-            let is_down = observed_state(task) != TaskState::Running;
-            let trials = objects_of(task).filter_map(|object| self.version_on_trial(object));
-            let latest = trials.filter_map(VersionRecord::began).max();
-            let is_restarting = is_down && Some(after(created_at(task), MAX_RESTART_WAIT)) > latest;
-            let is_safe = !self.is_already_at_risk(task);
-            (is_safe, !is_restarting, is_down, task.slot)
-        });
         let size = if self.overrides("parallelism", version) {
             self.rules.parallelism.unwrap_or(usize::MAX)
         } else {
             1
         };
+        if size > trying.len() {
+            chosen.sort_by_cached_key(|task| self.trial_rank(task));
+        }
         waiting.extend(chosen.split_off(size.saturating_sub(trying.len()).min(chosen.len())));
         Some(Trial {
             version,
@@ -220,17 +248,42 @@ impl<'a> ServiceView<'a> {
         })
     }
 
+    /// The task with the lowest rank is tried first. The rank doesn't depend on the object, so that
+    /// concurrent trials choose the same task.
+    fn trial_rank(&self, task: &Task) -> impl Ord + use<> {
+        let is_down = observed_state(task) != TaskState::Running;
+        let on_trial = || objects_of(task).filter_map(|it| Some((it, self.version_on_trial(it)?)));
+        let latest = on_trial().filter_map(|(_, version)| version.began()).max();
+        let is_restarting = is_down && Some(after(created_at(task), MAX_RESTART_WAIT)) > latest;
+        let is_safe = !self.is_already_at_risk(task);
+        // A task that doesn't use its file, or that can't be made to read it, would prove nothing.
+        let is_idle = on_trial().any(|(object, _)| {
+            self.state.versions().read_state(task, object.id) == ReadState::Unread
+                && !lacks_read(task, object.id)
+        });
+        let is_blocked = self.restart_blocker(task).is_some();
+        (
+            is_safe,
+            !is_restarting,
+            is_down,
+            is_idle,
+            is_blocked,
+            task.slot,
+        )
+    }
+
     /// Returns the failed tasks whose replacements will soon start with another version of an
     /// object, or will retry the same version.
     pub(super) fn restarting(&self, object: PayloadId<'_>) -> Vec<&'a Task> {
         let mut tasks = tasks_awaiting_restart(self.state, self.service, MAX_RESTART_WAIT);
-        let current = self.state.history(object).and_then(|it| it.current());
+        let current = self.version(object);
         let retried_at = opt_date_time(current.and_then(|it| it.accepted_at.as_ref()));
         tasks.retain(|task| {
             let attempt = self.attempt(task, object);
-            let is_untried = held_version(task, object.id) != self.state.current_version(object)
+            let is_untried = held_version(task, object.id) != self.choice(object).new
                 || attempt.is_some_and(|attempt| attempt.evidence() == Evidence::Deferred);
             let has_failed = observed_state(task) != TaskState::Complete
+                || attempt.is_some_and(|attempt| attempt.has_quit() && attempt.ended_unread())
                 || held_versions(self.state, task).any(|(_, it)| it.is_rejected());
             self.uses(object) && (status_time(task) < retried_at || is_untried && has_failed)
         });
@@ -256,7 +309,7 @@ impl<'a> ServiceView<'a> {
         })
     }
 
-    fn judge_trial(
+    pub(super) fn judge_trial(
         &self,
         object: PayloadId<'_>,
         contacts: Contacts<'_>,
@@ -284,24 +337,24 @@ impl<'a> ServiceView<'a> {
         {
             return Verdict::Passed;
         }
-        let is_active = |task: &Task| !is_final(task) && is_reachable(self.state, task);
+        let is_active = |task: &Task| {
+            let is_stuck = self.is_overdue(task, object) && !self.is_restarted(task);
+            !is_final(task) && is_reachable(self.state, task) && !is_stuck
+        };
         let mut is_monitoring = false;
         for attempt in attempts.filter(|attempt| {
             is_active(attempt.task) && !self.state.versions().is_unchecked(attempt.task)
         }) {
             let is_awaited = trying.iter().any(|task| task.id == attempt.task.id);
             let Evidence::For(until) = attempt.evidence() else {
-                // The task is starting, or its image hasn't been looked up.
+                // The task is starting, hasn't read the version, or needs an image lookup.
                 is_monitoring |= is_awaited && observed_state(attempt.task) == TaskState::Running;
                 continue;
             };
             is_monitoring |= is_awaited;
-            if contacts(&attempt.task.node_id).is_some_and(|contact| {
-                contact.length >= MIN_CONTACT && after(until, contact.silence) <= now
-            }) {
+            if plan.has_heard(attempt.task, until, contacts, now) {
                 return Verdict::Passed;
             }
-            plan.wake(Some(until.max(after(now, HEARTBEAT_POLL_INTERVAL))));
         }
         let held_back = || tasks_awaiting_trial(self.state, self.service);
         let is_starting = trying.iter().any(|it| is_active(it))

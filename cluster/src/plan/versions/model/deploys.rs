@@ -14,8 +14,8 @@ use super::{
 };
 use crate::{
     objects::{
-        ServiceSpec, SetSecretRollout, TaskState, UpdateService, VersionChange, command::Op,
-        update_status::State, version_change::Change,
+        ServiceSpec, TaskState, UpdateService, VersionChange, command::Op, update_status::State,
+        version_change::Change,
     },
     observed_state,
     plan::{is_replaced, reported_update_status, testing::container, unverified_tasks},
@@ -86,9 +86,6 @@ fn converges(simulation: &mut Simulation, name: &str) -> bool {
 fn start(simulation: &mut Simulation) -> [String; 2] {
     let files = ["first".to_owned(), "first".to_owned()];
     assert!(deploy(simulation, &files));
-    simulation
-        .world
-        .apply(Op::SetSecretRollout(SetSecretRollout { safe: true }));
     files
 }
 
@@ -289,17 +286,18 @@ fn a_pinned_services_new_task_rolls_a_bad_file_back() {
 
 #[test]
 fn a_slow_deploy_doesnt_give_the_new_file_to_the_old_program() {
-    for (delay, is_held) in [(50, true), (70, false)] {
-        let mut simulation = Simulation::new([plain(""), signaled()]);
-        start(&mut simulation);
-        deploy_file(&mut simulation.world, OBJECTS[1], "new");
-        simulation.run(&Event::Wait(delay), false);
-        let tasks = simulation.world.state.tasks();
-        let newest = tasks.map(|task| wanted_version(task, "conf")).max();
-        assert_eq!(newest == Some(1), is_held);
-        assert!(deploy(&mut simulation, &["first".into(), "new".into()]));
-        simulation.check_delivered(OBJECTS[1]);
-    }
+    let mut simulation = Simulation::new([plain(""), signaled()]);
+    start(&mut simulation);
+    deploy_file(&mut simulation.world, OBJECTS[1], "new");
+    simulation.run(&Event::Crash(0), false);
+    simulation.run(&Event::Wait(300), false);
+    let tasks = simulation.world.state.tasks();
+    assert_eq!(
+        tasks.map(|task| wanted_version(task, "conf")).max(),
+        Some(1)
+    );
+    assert!(deploy(&mut simulation, &["first".into(), "new".into()]));
+    simulation.check_delivered(OBJECTS[1]);
 }
 
 #[test]

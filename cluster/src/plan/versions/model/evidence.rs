@@ -5,7 +5,7 @@ use proptest::prelude::*;
 use super::{
     OBJECTS,
     cluster::deploy_file,
-    hosts::Process,
+    hosts::{Process, Program},
     rollouts::{Event, Simulation, plain},
 };
 use crate::{
@@ -58,7 +58,10 @@ fn result(simulation: &Simulation) -> Option<Result<(), String>> {
     (!is_waiting && status.restarting == 0).then_some(Ok(()))
 }
 
-fn wait(simulation: &mut Simulation, fault: impl Fn(&mut Process, i64)) -> Result<(), String> {
+pub(super) fn wait(
+    simulation: &mut Simulation,
+    fault: impl Fn(&mut Process, i64),
+) -> Result<(), String> {
     let mut results = (0..300).map(|_| {
         run_with(simulation, 1, &fault);
         result(simulation)
@@ -68,7 +71,7 @@ fn wait(simulation: &mut Simulation, fault: impl Fn(&mut Process, i64)) -> Resul
         .expect("the client waits forever")
 }
 
-fn is_rejected(simulation: &Simulation) -> bool {
+pub(super) fn is_rejected(simulation: &Simulation) -> bool {
     let history = simulation.world.state.history(OBJECTS[0]).unwrap();
     history.is_rejected(history.last)
 }
@@ -88,12 +91,12 @@ fn started(modes: [&'static str; 2], change: impl FnOnce(&mut ServiceSpec)) -> S
 }
 
 /// Moves the tasks to the node that can update them in place.
-fn in_place(spec: &mut ServiceSpec) {
+pub(super) fn in_place(spec: &mut ServiceSpec) {
     let placement = task_spec(spec).placement.get_or_insert_default();
     placement.constraints = vec!["node.id==n1".into()];
 }
 
-fn label(spec: &mut ServiceSpec, key: &str, value: &str) {
+pub(super) fn label(spec: &mut ServiceSpec, key: &str, value: &str) {
     let labels = &mut spec.annotations.as_mut().unwrap().labels;
     labels.insert(key.into(), value.into());
 }
@@ -140,16 +143,17 @@ proptest! {
 
     #[test]
     fn a_bad_value_that_is_read_late_breaks_only_one_replica(
-        read_after in 0..FULL_PERIOD - 5,
+        read_after in 0..40_i64,
         reaction in 0..5_i64,
         is_tracked: bool,
     ) {
         let mut simulation = one_service_in_place();
-        simulation.run(&update(Some(read_after + reaction)), true);
         let node = |process: &mut Process, age| {
-            report_checks(process, age, is_tracked.then_some(read_after));
-            process.report.reads.retain(|_| is_tracked);
+            (process.program, process.is_tracked) = (Program::RereadsAfter(read_after), is_tracked);
+            report_checks(process, age, if is_tracked { read_after } else { 0 });
         };
+        run_with(&mut simulation, 1, node);
+        simulation.run(&update(Some(reaction)), true);
         prop_assert!(wait(&mut simulation, node).is_err());
         run_with(&mut simulation, 5, node);
         prop_assert!(is_rejected(&simulation));
@@ -157,9 +161,7 @@ proptest! {
     }
 }
 
-/// The monitoring period of the simulated services, including their health check.
-const FULL_PERIOD: i64 = 27;
-/// How long their programs get to react, plus the time for enough checks to pass.
+/// How long the simulated programs get to react, plus the time for enough checks to pass.
 const EARLY_END: i64 = 7;
 
 fn one_service_in_place() -> Simulation {
@@ -170,42 +172,34 @@ fn one_service_in_place() -> Simulation {
 
 /// Reports what a node sees if all checks pass, and the program reads its file this many seconds
 /// after a change.
-fn report_checks(process: &mut Process, age: i64, read_after: Option<i64>) {
+fn report_checks(process: &mut Process, age: i64, read_after: i64) {
     let Process { task, report, .. } = process;
     let Some((started, changed)) = task.running_since.zip(report.at) else {
         return;
     };
     let elapsed = started.seconds + age - changed.seconds;
-    let read_at = read_after.filter(|seconds| elapsed >= *seconds);
-    report.reads = vec![ValueRead {
-        object_id: "pw".into(),
-        version: report.version_in_files(task, "pw"),
-        state: read_at
-            .map_or(ReadState::Unread, |_| ReadState::Read)
-            .into(),
-    }];
     report.passed = report.versions_to_check(task);
     report
         .passed
-        .retain(|_| elapsed >= read_at.unwrap_or(0) + EARLY_END);
+        .retain(|_| elapsed >= EARLY_END + if elapsed >= read_after { read_after } else { 0 });
 }
 
 #[test]
-fn only_the_trial_waits_for_a_read_before_passed_checks_end_it() {
-    for (read_after, trial) in [
-        (Some(0), EARLY_END),
-        (Some(15), 15 + EARLY_END),
-        (None, FULL_PERIOD),
-    ] {
+fn passed_checks_end_the_monitoring_only_after_a_read() {
+    for read_after in [0, 12] {
         let mut simulation = one_service_in_place();
+        let node = |process: &mut Process, age| {
+            process.program = Program::RereadsAfter(read_after);
+            report_checks(process, age, read_after);
+        };
+        run_with(&mut simulation, 1, node);
         let began = simulation.world.now;
         simulation.run(&GOOD, true);
-        let node = |process: &mut Process, age| report_checks(process, age, read_after);
         assert_eq!(wait(&mut simulation, node), Ok(()));
         assert_eq!(holders(&simulation, "a", 2), 3);
         // Each order and report needs a step of the simulation.
-        let steps = (simulation.world.now - began).whole_seconds() - trial - EARLY_END;
-        assert!((0..=6).contains(&steps), "{read_after:?}: {steps}");
+        let steps = (simulation.world.now - began).whole_seconds() - 2 * (read_after + EARLY_END);
+        assert!((0..=6).contains(&steps), "{read_after}: {steps}");
     }
 }
 
@@ -399,6 +393,7 @@ fn a_deployed_file_follows_the_services_rollback_unless_another_stack_uses_it() 
         ("stack", "pause", false),
     ] {
         let mut simulation = started(["", "pin"], |_| ());
+        (simulation.world).apply(Op::SetSecretRollout(SetSecretRollout { safe: false }));
         let deploy = |simulation: &mut Simulation, file: &str| {
             deploy_file(&mut simulation.world, OBJECTS[1], file);
             for (name, stack) in [("a", "stack"), ("b", other_stack)] {

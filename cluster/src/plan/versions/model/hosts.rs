@@ -1,15 +1,16 @@
 //! Simulated nodes. They handle content orders with the real agent's logic, and record the actual
 //! contents of each task's files.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
+use prost_types::Timestamp;
 use time::{Duration, OffsetDateTime};
 
 use crate::{
     State,
     objects::{
-        ContainerStatus, ExitHealth, Task, TaskReport, TaskState, TaskStatus, VersionReport,
-        tasks::is_wanted,
+        ContainerStatus, ExitHealth, ReadState, Task, TaskReport, TaskState, TaskStatus, ValueRead,
+        VersionReport, tasks::is_wanted,
     },
     observed_state, timestamp,
     versions::{FileWork, UNKNOWN_VERSION, objects_of, report_of},
@@ -28,7 +29,25 @@ pub(super) enum Ability {
     StockEngine,
 }
 
+/// When a program reads its files. Unless it never does, it reads them at startup.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Program {
+    /// This many seconds after each change.
+    RereadsAfter(i64),
+    ReadsOnce,
+    NeverReads,
+}
+
 pub(super) struct Process {
+    pub(super) program: Program,
+    /// The data that the program has read.
+    pub(super) loaded: Files,
+    /// The objects whose files were rewritten after the program had read them.
+    reopened: BTreeSet<String>,
+    written_at: OffsetDateTime,
+    /// False if the node can't detect the program's reads.
+    pub(super) is_tracked: bool,
+    pub(super) stale_identity_expiry: Option<Timestamp>,
     /// The task and its data as the node last received them.
     pub(super) task: Task,
     ordered: Files,
@@ -53,6 +72,8 @@ pub(super) struct Written {
 pub(super) struct Host {
     pub(super) id: &'static str,
     pub(super) ability: Ability,
+    /// By service. The default is a program that rereads its files immediately.
+    pub(super) programs: BTreeMap<&'static str, Program>,
     pub(super) processes: BTreeMap<String, Process>,
 }
 
@@ -78,6 +99,13 @@ impl Host {
                 .processes
                 .entry(task.id.clone())
                 .or_insert_with(|| Process {
+                    program: (self.programs.get(task.service_id.as_str()).copied())
+                        .unwrap_or(Program::RereadsAfter(0)),
+                    loaded: Files::new(),
+                    reopened: BTreeSet::new(),
+                    written_at: OffsetDateTime::UNIX_EPOCH,
+                    is_tracked: self.ability != Ability::StockEngine,
+                    stale_identity_expiry: None,
                     exit_health: match self.ability {
                         Ability::StockEngine => ExitHealth::Unknown,
                         _ => ExitHealth::Healthy,
@@ -109,6 +137,9 @@ impl Host {
         for process in self.processes.values_mut() {
             let before = (process.state, process.report.clone());
             process.step(self.ability, now, crashes);
+            if before.0 <= TaskState::Running {
+                process.read(now);
+            }
             has_worked |= before != (process.state, process.report.clone());
         }
         has_worked
@@ -120,6 +151,7 @@ impl Host {
             status: Some(TaskStatus {
                 state: process.state.into(),
                 exit_health: process.exit_health.into(),
+                stale_identity_expiry: process.stale_identity_expiry,
                 container: (process.state == TaskState::Failed).then(|| ContainerStatus {
                     exit_code: process.exit_code,
                     ..ContainerStatus::default()
@@ -163,7 +195,7 @@ impl Process {
             self.state = TaskState::Ready;
             if self.task.desired_state() >= TaskState::Running {
                 self.state = TaskState::Running;
-                self.write(crashes);
+                self.write(now, crashes);
             }
             return;
         }
@@ -186,7 +218,7 @@ impl Process {
             Some(FileWork::Write) => {
                 self.report.begin(&self.task);
                 // A crash can be reported before the confirmation.
-                if !self.write(crashes) {
+                if !self.write(now, crashes) {
                     self.report
                         .confirm(&self.task, timestamp(now), String::new());
                 }
@@ -195,13 +227,51 @@ impl Process {
         }
     }
 
+    /// Lets the program reread its files if it's due to, and reports what it has read.
+    fn read(&mut self, now: OffsetDateTime) {
+        if let Program::RereadsAfter(seconds) = self.program
+            && (now - self.written_at).whole_seconds() >= seconds
+        {
+            self.loaded.clone_from(&self.files);
+        }
+        let Process { task, report, .. } = self;
+        if !self.is_tracked || self.files.is_empty() {
+            return;
+        }
+        if !report.is_settled(task) {
+            return report.reads.retain(|read| read.state() == ReadState::Read);
+        }
+        let reads = self.files.iter().map(|(id, data)| ValueRead {
+            object_id: id.clone(),
+            version: report.version_in_files(task, id),
+            state: match self.loaded.get(id) {
+                Some(loaded) if loaded == data => ReadState::Read.into(),
+                _ => ReadState::Unread.into(),
+            },
+        });
+        report.reads = reads.collect();
+        if report.changed != 0 {
+            let unopened = self.files.keys().filter(|id| !self.reopened.contains(*id));
+            report.unopened = unopened.cloned().collect();
+        }
+    }
+
     /// Writes the ordered data. Returns true if the program crashed.
-    fn write(&mut self, crashes: &mut dyn FnMut(&Written) -> bool) -> bool {
+    fn write(&mut self, now: OffsetDateTime, crashes: &mut dyn FnMut(&Written) -> bool) -> bool {
         assert!(
             objects_of(&self.task).all(|object| self.ordered.contains_key(object.id)),
             "7: data that task {} needs was pruned",
             self.task.id
         );
+        if self.files.is_empty() && self.program != Program::NeverReads {
+            self.loaded.clone_from(&self.ordered);
+        }
+        let changed = self
+            .loaded
+            .iter()
+            .filter(|(id, data)| self.ordered[*id] != **data);
+        self.reopened.extend(changed.map(|(id, _)| id.clone()));
+        self.written_at = now;
         let written = Written {
             task: self.task.clone(),
             before: std::mem::replace(&mut self.files, self.ordered.clone()),

@@ -19,6 +19,7 @@
 //! 12. A file that a running program has as an environment variable never changes.
 //!
 //! [`rollouts`] adds programs that take time to fail, and checks safe rollouts and invalid values.
+//! [`reads`] adds programs that read their files only once, or never.
 
 mod cluster;
 mod deploys;
@@ -26,6 +27,7 @@ mod evidence;
 mod exits;
 mod hosts;
 mod images;
+mod reads;
 mod record;
 mod rollouts;
 

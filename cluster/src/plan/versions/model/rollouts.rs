@@ -16,7 +16,7 @@ use waxseal_secrets::Kind;
 use super::{
     OBJECTS, Rules, SERVICES,
     cluster::{add_hosts, load, spec_for},
-    hosts::{Ability, Host},
+    hosts::{Ability, Host, Process},
     images::{Registry, check},
     rules,
 };
@@ -274,7 +274,7 @@ impl Simulation {
                     process.report.health_check_millis = 12_000;
                 }
                 self.exposed.retain(|(task, value), _| {
-                    let stays = task != id || process.files.values().any(|other| other == value);
+                    let stays = task != id || process.loaded.values().any(|other| other == value);
                     // The trial was superseded before it did harm. A rollback may start another one.
                     let key = (value.clone(), process.task.service_id.clone());
                     if !stays && self.slots.get(&key).is_some_and(|slots| slots.len() == 1) {
@@ -283,7 +283,7 @@ impl Simulation {
                     stays
                 });
                 for (value, seconds) in process
-                    .files
+                    .loaded
                     .values()
                     .filter_map(|value| self.bad.get_key_value(value))
                 {
@@ -334,6 +334,13 @@ impl Simulation {
                 );
             }
         }
+    }
+
+    pub(super) fn process_mut(&mut self, task_id: &str) -> &mut Process {
+        let mut hosts = self.hosts.iter_mut();
+        hosts
+            .find_map(|host| host.processes.get_mut(task_id))
+            .unwrap()
     }
 
     pub(super) fn current(&self, object: PayloadId<'_>) -> String {

@@ -136,6 +136,7 @@ impl Simulation {
         let mut world = World::new();
         world.keep_history(task_history);
         let hosts = add_hosts(&mut world);
+        world.apply(Op::SetSecretRollout(SetSecretRollout { safe: false }));
         world.apply(create_secret("pw", "pw", b"<pw>"));
         world.apply(create_config("conf", "conf", b"<conf>"));
         for (name, rules) in SERVICES.iter().zip(&rules) {
@@ -681,6 +682,7 @@ pub(super) fn add_hosts(world: &mut World) -> [Host; 3] {
         Host {
             id,
             ability,
+            programs: BTreeMap::new(),
             processes: BTreeMap::new(),
         }
     })
