@@ -247,7 +247,7 @@ pub enum WarningCode {
     ApiCertificateExpiring,
     /// A limited join token with remaining uses will have expired.
     JoinTokenExpiring,
-    /// The generated value of a removed secret will be erased soon.
+    /// The retained value of a removed secret or config will be erased soon.
     RetainedValueExpiring,
     /// A copy of a manager's disk exposes every key and secret. This is a warning if autolock was
     /// on before.
@@ -279,6 +279,8 @@ pub enum WarningCode {
     DiskFilling,
     /// No client has received the current unlock key, so you might not have a copy.
     UnlockKeyUndelivered,
+    /// A node has reached an inotify limit, so it can't tell whether tasks read their files.
+    ReadDetectionOff,
     /// A newer daemon sent a code that this client doesn't know.
     #[default]
     #[serde(other)]
@@ -479,6 +481,7 @@ mod tests {
         ),
         (WarningCode::DiskFilling, "disk_filling"),
         (WarningCode::UnlockKeyUndelivered, "unlock_key_undelivered"),
+        (WarningCode::ReadDetectionOff, "read_detection_off"),
         (WarningCode::Unknown, "unknown"),
     ];
 

@@ -18,8 +18,8 @@ mod syscalls;
 mod view;
 
 pub use change::{
-    Access, ChangeError, FileOrigin, NewContent, ReadTracker, change_files, differing_files,
-    read_file, watch_files,
+    Access, ChangeError, FileOrigin, FileWatch, NewContent, ReadTracker, Rewrites, WatchError,
+    change_files, differing_files, read_file, watch_files, watch_problem,
 };
 pub use error::MountError;
 pub use files::files_tmpfs::{FilesTmpfs, MAX_FILES};
@@ -31,8 +31,8 @@ pub use process::capabilities::{CapError, CapSet};
 pub use process::namespaces::{UserNamespace, isolate, set_hostname};
 pub use process::running_process::RunningProcess;
 pub use process::{
-    Forked, child_status, children, children_of, fork, is_alive, is_started_after, parent_of,
-    processes, start_time, time_since_boot,
+    Forked, StartLine, child_status, children, children_of, fork, is_alive, parent_of, processes,
+    start_time, time_since_boot,
 };
 pub use process::{harden, signals};
 pub use view::mirror::{MAX_MIRROR_ENTRIES, MIRROR_BYTES};

@@ -383,6 +383,7 @@ async fn follow_assignments(
     while let Some(message) = messages.message().await.map_err(failed)? {
         *context.seen.lock() = message.position;
         let set = stream.apply(message)?;
+        context.reports.resume(set);
         context.assigned.send_replace(Some(set.clone()));
         held_values::save(context, set, &mut saved);
         reject_unusable(context, set);

@@ -8,10 +8,14 @@ use std::{
 use parking_lot::Mutex;
 use tokio::{sync::Notify, time};
 use tonic::{Code, Status};
-use waxseal_cluster::objects::{Task, TaskState, TaskStatus, VersionReport};
+use waxseal_cluster::{
+    objects::{ReadState, Task, TaskState, TaskStatus, VersionReport},
+    versions::report_of,
+};
 use waxseal_engine::StatusReceiver;
 use waxseal_wire::{
     ManagerChannel,
+    assignments::AssignedSet,
     swarmkit::{TaskStatusUpdate, UpdateTaskStatusRequest},
 };
 
@@ -22,7 +26,7 @@ const BATCH_SIZE: usize = 256;
 /// Delay before each call so that statuses in quick succession are sent together.
 const COALESCE_DELAY: Duration = Duration::from_millis(20);
 /// How long a report on reads waits for another status, so that both need only one Raft write.
-const READS_DELAY: Duration = Duration::from_millis(500);
+const READS_DELAY: Duration = Duration::from_millis(60);
 
 /// The latest status of each running or finished task on this node, and which are still unsent.
 #[derive(Default)]
@@ -72,6 +76,21 @@ impl StatusReceiver for Reports {
 }
 
 impl Reports {
+    /// Takes over an earlier daemon's reports before any status is sent. A task may have read its
+    /// files and exited in the meantime, so its last status must withdraw the unread results.
+    pub(crate) fn resume(&self, set: &AssignedSet) {
+        let mut kept = self.kept.lock();
+        for (id, task) in &set.tasks {
+            if let Some(report) = report_of(task).filter(|it| !it.reads.is_empty())
+                && !kept.versions.contains_key(id)
+            {
+                let mut report = report.clone();
+                report.reads.retain(|read| read.state() == ReadState::Read);
+                kept.versions.insert(id.clone(), report);
+            }
+        }
+    }
+
     /// Records a report on a task's secret and config versions, to send with its next status.
     pub(crate) fn set_versions(&self, task_id: &str, report: VersionReport) {
         self.kept.lock().versions.insert(task_id.to_owned(), report);
@@ -170,6 +189,13 @@ impl Reports {
         {
             if let Some(mut status) = kept.last.get(&task_id).cloned() {
                 status.contents = kept.versions.get(&task_id).cloned().map(Box::new);
+                if status.state() > TaskState::Running
+                    && let Some(tracker) = kept.trackers.get(&task_id)
+                {
+                    let mut report = status.contents.take().unwrap_or_default();
+                    tracker.finish(&mut report.reads);
+                    status.contents = (*report != VersionReport::default()).then_some(report);
+                }
                 batch.push(TaskStatusUpdate {
                     task_id,
                     status: Some(status),

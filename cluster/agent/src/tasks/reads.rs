@@ -1,27 +1,32 @@
 //! Turns the evidence about a task's files into a report on which values the task has read.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, pin::pin, sync::Arc, time::Duration};
 
+use parking_lot::Mutex;
 use tokio::{
     sync::watch,
     task::spawn_blocking,
     time::{sleep, timeout},
 };
+use tracing::{info, warn};
 use waxseal_cluster::{
     PayloadId,
     objects::{ReadState, Task, TaskState, ValueRead, VersionReport},
-    variables,
+    task_name, variables,
     versions::objects_of,
 };
-use waxseal_mount::{Access, ReadTracker, is_started_after, time_since_boot};
+use waxseal_engine::ContainerState;
+use waxseal_mount::{Access, ReadTracker, Rewrites, StartLine};
 
 use crate::{context::AgentContext, tasks::templates::Expander};
 
 /// How often to look for a starting container's files. An engine needs tens of milliseconds
 /// between writing them and creating the container's process.
 const FILES_INTERVAL: Duration = Duration::from_millis(4);
-/// How long to look for those files, which the daemon may be unable to see.
-const FILES_TIMEOUT: Duration = Duration::from_secs(10);
+/// How often to check whether a container has started with files that the daemon can't see.
+const STARTED_INTERVAL: Duration = Duration::from_secs(1);
+/// How long to follow a container's start, which can be slow if many containers start together.
+const START_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The tracker that a task's driver and its updater share.
 #[derive(Clone)]
@@ -29,6 +34,8 @@ pub(crate) struct SharedTracker {
     pub(crate) tracker: Arc<ReadTracker>,
     /// Notified when the task's status or the tracker's evidence changes.
     pub(crate) changes: watch::Sender<()>,
+    /// The values that the tracker's evidence is about. Empty while that is uncertain.
+    watched: Arc<Mutex<Vec<HeldValue>>>,
 }
 
 impl SharedTracker {
@@ -39,8 +46,81 @@ impl SharedTracker {
             .map(|object| object.id.to_owned())
             .collect();
         let tracker = Arc::new(ReadTracker::new(names, move || sender.send_replace(())));
-        Self { tracker, changes }
+        Self {
+            tracker,
+            changes,
+            watched: Arc::default(),
+        }
     }
+
+    /// Updates the reads for the last status of a task that has exited. The managers take an unread
+    /// value as proof that it didn't cause the exit, so this doesn't rely on any earlier result.
+    pub(crate) fn finish(&self, reads: &mut Vec<ValueRead>) {
+        reads.retain(|read| read.state() == ReadState::Read);
+        for value in self.watched.lock().iter().filter(|it| !it.is_variable) {
+            let is_same = |read: &ValueRead| read.object_id == value.id;
+            if !(reads.iter()).any(|read| is_same(read) && read.version == value.version) {
+                reads.retain(|read| !is_same(read));
+                let access = value.access(&self.tracker);
+                reads.extend(value_read(&value.id, value.version, access));
+            }
+        }
+        reads.sort_by(|one, other| one.object_id.cmp(&other.object_id));
+    }
+}
+
+/// A version of a secret or config, and the ways in which a task can get it.
+#[derive(Clone)]
+struct HeldValue {
+    id: String,
+    version: u64,
+    /// The names of the object's own file and of the templates that include it.
+    files: Vec<String>,
+    /// True if the task has one of those files in a variable.
+    is_variable: bool,
+}
+
+impl HeldValue {
+    fn list(context: &AgentContext, task: &Task, report: &VersionReport) -> Vec<HeldValue> {
+        let variables = variables::of_task(task).unwrap_or_default();
+        let node = context.node_names();
+        let included = (context.assigned.borrow().as_ref()).map_or_else(Vec::new, |set| {
+            Expander::new(task, set, &node).included_objects()
+        });
+        let values = objects_of(task).map(|PayloadId { id, .. }| {
+            let templates = included.iter().filter(|template| template.1 == id);
+            let templates = templates.map(|template| template.0.clone());
+            let files: Vec<_> = templates.chain([id.to_owned()]).collect();
+            HeldValue {
+                id: id.to_owned(),
+                version: report.version_in_files(task, id),
+                is_variable: (variables.iter()).any(|it| files.contains(&it.secret.secret_id)),
+                files,
+            }
+        });
+        values.collect()
+    }
+
+    fn access(&self, tracker: &ReadTracker) -> Access {
+        if self.is_variable {
+            return Access::Read;
+        }
+        let found = self.files.iter().map(|name| tracker.access(name));
+        found.max().unwrap_or(Access::Possible)
+    }
+}
+
+fn value_read(id: &str, version: u64, access: Access) -> Option<ValueRead> {
+    let state = match access {
+        Access::Never => ReadState::Unread,
+        Access::Possible => return None,
+        Access::Read => ReadState::Read,
+    };
+    Some(ValueRead {
+        object_id: id.to_owned(),
+        version,
+        state: state.into(),
+    })
 }
 
 /// What is known about the reads of one secret or config.
@@ -50,9 +130,26 @@ struct Evidence {
     access: Access,
     /// The last version that the task read, if it certainly hasn't read another one since.
     last_read: Option<u64>,
+    /// The rewrites when this daemon last saw `version` in the files.
+    rewrites: Option<Rewrites>,
 }
 
 impl Evidence {
+    /// Accounts for what has happened to the files since the last call. Call this before
+    /// [`add`](Self::add).
+    fn follow(&mut self, version: u64, rewrites: Rewrites) {
+        let Some(before) = self.rewrites.replace(rewrites) else {
+            return;
+        };
+        if rewrites.total == before.total && self.access == Access::Read {
+            // Any new version has the same bytes as the one that the task has read.
+            (self.version, self.last_read) = (version, Some(version));
+        } else if rewrites.opened > before.opened && self.access == Access::Never {
+            // The task opened a file just before it was rewritten.
+            self.last_read = None;
+        }
+    }
+
     /// Returns true if the task may only now have read the version.
     fn add(&mut self, version: u64, access: Access) -> bool {
         if version != self.version {
@@ -75,18 +172,19 @@ impl Evidence {
 
 /// Which of its secrets and configs one task has read.
 pub(super) struct TaskReads {
-    pub(super) tracker: Arc<ReadTracker>,
+    shared: SharedTracker,
     /// By object ID.
     evidence: BTreeMap<String, Evidence>,
+    /// False if an earlier daemon may have changed the task's files.
+    has_seen_start: bool,
     has_looked: bool,
-    /// When a starting container's files were watched, as the time since boot.
-    watched_at: Option<Duration>,
+    has_warned: bool,
 }
 
 impl TaskReads {
     /// Resumes from an earlier daemon's report. Reads since that report were missed, so only its
     /// positive results still hold.
-    pub(super) fn new(tracker: Arc<ReadTracker>, report: &VersionReport) -> Self {
+    pub(super) fn new(shared: SharedTracker, task: &Task, report: &VersionReport) -> Self {
         let mut evidence = BTreeMap::<_, Evidence>::new();
         for read in report
             .reads
@@ -97,49 +195,128 @@ impl TaskReads {
             known.add(read.version, Access::Read);
         }
         Self {
-            tracker,
+            shared,
             evidence,
+            has_seen_start: task.status().state() < TaskState::Starting,
             has_looked: false,
-            watched_at: None,
+            has_warned: false,
         }
+    }
+
+    pub(super) fn tracker(&self) -> &Arc<ReadTracker> {
+        &self.shared.tracker
+    }
+
+    /// Records that the tracker's evidence can't be trusted until the next [`update`](Self::update).
+    pub(super) fn suspend(&self) {
+        self.shared.watched.lock().clear();
     }
 
     /// Tries to watch a starting container's files before its program runs. The engine can't be
-    /// made to wait, so [`update`](Self::update) checks afterward whether this was early enough.
-    pub(super) async fn watch_container(&mut self, context: &AgentContext, task: &Task) {
-        let is_starting = || context.reports.state(task) == TaskState::Starting;
+    /// made to wait, so this checks afterward whether it was early enough. Returns false if there
+    /// was nothing to do. `is_idle` allows this to begin before the engine reports the start.
+    pub(super) async fn watch_container(
+        &mut self,
+        context: &AgentContext,
+        task: &Task,
+        is_idle: bool,
+    ) -> bool {
+        let is_due = match context.reports.state(task) {
+            TaskState::Ready => is_idle && task.desired_state() == TaskState::Running,
+            state => state == TaskState::Starting,
+        };
         let can_watch = context.facts.is_root && context.containers.is_container(task);
-        if self.has_looked || !can_watch || !is_starting() {
-            return;
+        if self.has_looked || !can_watch || !is_due {
+            return false;
         }
         self.has_looked = true;
-        let looking = async {
-            let gate = context.containers.gate.as_ref()?;
-            let directory = gate.files_directory(task).await?;
-            while is_starting() {
-                let (tracker, path) = (Arc::clone(&self.tracker), directory.clone());
-                let watch = move || tracker.watch_directory(&path).map(|()| time_since_boot());
-                if let Ok(Ok(at)) = spawn_blocking(watch).await {
-                    return Some(at);
-                }
-                sleep(FILES_INTERVAL).await;
+        self.suspend();
+        let watching = timeout(START_TIMEOUT, self.watch_before_start(context, task));
+        if watching.await != Ok(Some(true)) {
+            self.tracker().doubt();
+        }
+        true
+    }
+
+    /// Returns `Some(true)` if the watches have seen everything that the container's program did.
+    async fn watch_before_start(&self, context: &AgentContext, task: &Task) -> Option<bool> {
+        let (containers, name) = (&context.containers, task_name(task));
+        let directory = containers.gate.as_ref()?.files_directory(task).await?;
+        let mut started = pin!(async {
+            sleep(STARTED_INTERVAL).await;
+            while let Ok(ContainerState::Stopped) = containers.state(&name).await {
+                sleep(STARTED_INTERVAL).await;
             }
-            None
+        });
+        let mut line = loop {
+            let (tracker, path) = (Arc::clone(self.tracker()), directory.clone());
+            let watch = move || tracker.watch_directory(&path).map(|()| StartLine::now());
+            if let Ok(line) = spawn_blocking(watch).await.ok()? {
+                break line;
+            }
+            tokio::select! {
+                () = &mut started => return None,
+                () = sleep(FILES_INTERVAL) => {}
+            }
+            if context.reports.state(task) > TaskState::Starting {
+                return None;
+            }
         };
-        self.watched_at = timeout(FILES_TIMEOUT, looking).await.ok().flatten();
-        if self.watched_at.is_none() {
-            self.tracker.doubt();
+        // The engine responds once the container has started. Before Linux 6.5, runc seems to open
+        // the files when it mounts them.
+        let mut inspection = pin!(containers.state(&name));
+        loop {
+            tokio::select! {
+                biased;
+                state = &mut inspection => return match state {
+                    Ok(ContainerState::Running { pid, .. }) => Some(line.precedes_program(pid)),
+                    _ => None,
+                },
+                () = sleep(FILES_INTERVAL) => {}
+            }
+            if self.tracker().forget_opens() {
+                line = spawn_blocking(StartLine::now).await.ok()?;
+            }
         }
     }
 
-    /// Returns true if the task is running with files that aren't watched and may still be unread.
-    pub(super) fn lacks_watches(&self, context: &AgentContext, task: &Task) -> bool {
+    /// Returns true if the task is running with files that the kernel refused to watch, or that
+    /// haven't been found and may still be unread. Logs each refusal once.
+    pub(super) fn lacks_watches(&mut self, context: &AgentContext, task: &Task) -> bool {
+        if !context.facts.is_root || context.reports.state(task) != TaskState::Running {
+            return false;
+        }
+        let error = self.tracker().error();
+        match (&error, self.has_warned) {
+            (Some(error), false) => {
+                warn!(task = %task.id, %error, "can't detect reads of the task's files, retrying");
+            }
+            (None, true) => info!(task = %task.id, "detecting reads of the task's files again"),
+            _ => {}
+        }
+        self.has_warned = error.is_some();
         let is_read =
             |id| (self.evidence.get(id)).is_some_and(|evidence| evidence.access == Access::Read);
-        context.facts.is_root
-            && context.reports.state(task) == TaskState::Running
-            && !self.tracker.has_files()
-            && !objects_of(task).all(|object| is_read(object.id))
+        error.is_some()
+            || !self.tracker().has_files() && !objects_of(task).all(|object| is_read(object.id))
+    }
+
+    /// Returns the value of [`VersionReport::unopened`] for a report that has just been confirmed.
+    pub(super) fn unopened(
+        &self,
+        context: &AgentContext,
+        task: &Task,
+        report: &VersionReport,
+    ) -> Vec<String> {
+        let values = HeldValue::list(context, task, report).into_iter();
+        let unopened = values.filter(|value| {
+            let Rewrites { total, opened } = self.tracker().rewrites(&value.files);
+            self.has_seen_start && opened == 0 && (total == 0 || !value.is_variable)
+        });
+        let mut ids: Vec<_> = unopened.map(|value| value.id).collect();
+        ids.sort();
+        ids.dedup();
+        ids
     }
 
     /// Brings a report's list of reads up to date. Returns the IDs of the objects that the task
@@ -151,54 +328,27 @@ impl TaskReads {
         to: &mut VersionReport,
     ) -> Vec<String> {
         let mut first_reads = Vec::new();
-        if context.reports.state(task) != TaskState::Running {
-            return first_reads;
-        }
-        if let Some(at) = self.watched_at.take() {
-            let container = context.reports.last(&task.id).and_then(|it| it.container);
-            if !container.is_some_and(|it| is_started_after(it.pid.cast_unsigned(), at)) {
-                self.tracker.doubt();
-            }
-        }
         if !to.is_settled(task) {
             // The evidence may be about either version of a file.
+            self.suspend();
             to.reads.retain(|read| read.state() == ReadState::Read);
             return first_reads;
         }
-        let variables = variables::of_task(task).unwrap_or_default();
-        let access = |id: &str| {
-            if variables.iter().any(|it| it.secret.secret_id == id) {
-                Access::Read
-            } else {
-                self.tracker.access(id)
-            }
-        };
-        let node = context.node_names();
-        let included = (context.assigned.borrow().as_ref()).map_or_else(Vec::new, |set| {
-            Expander::new(task, set, &node).included_objects()
-        });
-        for PayloadId { id, .. } in objects_of(task) {
-            let templates = included.iter().filter(|template| template.1 == id);
-            let best = templates
-                .map(|template| access(&template.0))
-                .fold(access(id), Ord::max);
-            let known = self.evidence.entry(id.to_owned()).or_default();
-            if known.add(to.version_in_files(task, id), best) {
-                first_reads.push(id.to_owned());
+        let values = HeldValue::list(context, task, to);
+        self.shared.watched.lock().clone_from(&values);
+        if context.reports.state(task) != TaskState::Running {
+            return first_reads;
+        }
+        let tracker = &self.shared.tracker;
+        for value in values {
+            let known = self.evidence.entry(value.id.clone()).or_default();
+            known.follow(value.version, tracker.rewrites(&value.files));
+            if known.add(value.version, value.access(tracker)) {
+                first_reads.push(value.id);
             }
         }
-        let reads = self.evidence.iter().filter_map(|(id, known)| {
-            let state = match known.access {
-                Access::Never => ReadState::Unread,
-                Access::Possible => return None,
-                Access::Read => ReadState::Read,
-            };
-            Some(ValueRead {
-                object_id: id.clone(),
-                version: known.version,
-                state: state.into(),
-            })
-        });
+        let reads = self.evidence.iter();
+        let reads = reads.filter_map(|(id, known)| value_read(id, known.version, known.access));
         to.reads = reads.collect();
         first_reads
     }
@@ -240,6 +390,45 @@ mod tests {
         for (version, access, is_first) in steps {
             assert_eq!(evidence.add(version, access), is_first, "{access:?}");
         }
+    }
+
+    /// Each step also has the total and the opened number of rewrites.
+    fn after_rewrites(steps: &[(u64, Access, u64, u64)]) -> Access {
+        let mut evidence = Evidence::default();
+        for &(version, access, total, opened) in steps {
+            evidence.follow(version, Rewrites { total, opened });
+            evidence.add(version, access);
+        }
+        evidence.access
+    }
+
+    #[test]
+    fn a_read_counts_for_a_version_with_the_same_bytes() {
+        let read = (1, Read, 0, 0);
+        assert_eq!(after_rewrites(&[read, (2, Possible, 0, 0)]), Read);
+        assert_eq!(after_rewrites(&[read, (2, Never, 1, 1)]), Never);
+
+        // An earlier daemon may have rewritten the file.
+        let mut resumed = Evidence::default();
+        resumed.add(1, Read);
+        resumed.follow(2, Rewrites::default());
+        resumed.add(2, Possible);
+        assert_eq!(resumed.access, Possible);
+    }
+
+    #[test]
+    fn a_read_just_before_a_rollback_requires_another_read() {
+        let (read, ignored) = ((1, Read, 0, 0), (2, Never, 1, 1));
+        assert_eq!(after_rewrites(&[read, ignored, (1, Never, 2, 1)]), Read);
+        assert_eq!(after_rewrites(&[read, ignored, (1, Never, 2, 2)]), Never);
+    }
+
+    #[test]
+    fn a_last_status_drops_an_unread_result_that_no_watch_confirms() {
+        let mut reads = Vec::from_iter(value_read("a", 2, Never));
+        reads.extend(value_read("b", 2, Read));
+        SharedTracker::new(&Task::default()).finish(&mut reads);
+        assert_eq!(reads, Vec::from_iter(value_read("b", 2, Read)));
     }
 
     #[test]

@@ -97,18 +97,19 @@ pub(crate) async fn deliver_versions(context: Arc<AgentContext>, mut assigned: A
             // After a restart, resume from the report that the managers recorded.
             let report = report_of(&task).cloned().unwrap_or_default();
             let shared = context.reports.tracker(&task);
+            let changes = shared.changes.subscribe();
             let updater = TaskUpdater {
                 context: Arc::clone(&context),
                 permits: Arc::clone(&permits),
                 task_id: id.clone(),
-                reads: TaskReads::new(shared.tracker, &report),
+                reads: TaskReads::new(shared, &task, &report),
                 sent: report.clone(),
                 report,
                 files_lock: Arc::default(),
                 failing_since: None,
                 checks: None,
             };
-            let running = tokio::spawn(updater.run(assigned.clone(), shared.changes.subscribe()));
+            let running = tokio::spawn(updater.run(assigned.clone(), changes));
             updaters.insert(id, AbortOnDropHandle::new(running));
         }
         if assigned.changed().await.is_err() {
@@ -148,7 +149,8 @@ impl Drop for TaskUpdater {
 
 impl TaskUpdater {
     async fn run(mut self, mut assigned: Assignments, mut changes: watch::Receiver<()>) {
-        let (mut has_inspected, mut has_watched) = (false, false);
+        let (mut has_inspected, mut lacks_files) = (false, false);
+        let mut next_watch = Instant::now();
         let mut last_seen = None;
         loop {
             let task = assigned
@@ -157,7 +159,10 @@ impl TaskUpdater {
                 .and_then(|set| set.tasks.get(&self.task_id).cloned());
             let mut retry = None;
             if let Some(task) = task {
-                self.reads.watch_container(&self.context, &task).await;
+                let is_idle = self.report.due(&task).is_none();
+                if (self.reads.watch_container(&self.context, &task, is_idle)).await {
+                    last_seen = None;
+                }
                 if let Some(work) = self.report.due(&task) {
                     self.checks = None;
                     let outcome = self.attempt(&task, work, &assigned).await;
@@ -175,9 +180,12 @@ impl TaskUpdater {
                     self.report_reads(&task);
                 }
                 retry = retry.or(self.watch_checks(&task).await);
-                if !has_watched && self.reads.lacks_watches(&self.context, &task) {
-                    has_watched = self.watch_running(&task).await;
-                    retry = retry.or((!has_watched).then_some(RETRY_INTERVAL));
+                if self.reads.lacks_watches(&self.context, &task) && !lacks_files {
+                    if Instant::now() >= next_watch {
+                        lacks_files = self.watch_running(&task).await;
+                        next_watch = Instant::now() + RETRY_INTERVAL;
+                    }
+                    retry = retry.or(Some(RETRY_INTERVAL));
                 }
             }
             tokio::select! {
@@ -214,7 +222,8 @@ impl TaskUpdater {
         }
     }
 
-    /// Watches the files of a running task. Returns false if it must be tried again.
+    /// Watches the files of a running task. Returns true if they can't be found, so that another
+    /// attempt would be useless.
     async fn watch_running(&self, task: &Task) -> bool {
         let status = self
             .context
@@ -229,7 +238,7 @@ impl TaskUpdater {
         let _ = self
             .on_thread(move |reads| process.watch_files(files_of, reads))
             .await;
-        true
+        !self.reads.tracker().has_files()
     }
 
     /// Tells the managers about a health check that the task's image may define. Returns false if
@@ -398,11 +407,13 @@ impl TaskUpdater {
         info!(task = %task.id, signal, "updated the task's secrets and configs");
         self.report
             .confirm(task, timestamp(self.context.now()), signal);
+        self.report.unopened = self.reads.unopened(&self.context, task, &self.report);
         Ok(())
     }
 
     /// Records that the update has started so that the managers can attribute later failures to it.
     fn begin(&mut self, task: &Task) {
+        self.reads.suspend();
         self.report.begin(task);
         self.context
             .reports
@@ -421,7 +432,7 @@ impl TaskUpdater {
         let permit = self.permits.acquire().await;
         let deadline = Instant::now() + GIVE_UP_TIMEOUT;
         let (sender, mut done) = oneshot::channel();
-        let reads = Arc::clone(&self.reads.tracker);
+        let reads = Arc::clone(self.reads.tracker());
         let spawned = thread::Builder::new().spawn(move || {
             let outcome = work(&reads);
             drop(lock);

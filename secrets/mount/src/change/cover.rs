@@ -5,9 +5,11 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};
 
 use super::error::{ChangeError, step};
+use super::inotify::{Access, FileWatch};
 use super::mount_table::MountTable;
 use super::namespace::Namespace;
 use super::own_file::VerifiedFile;
+use super::reads::ReadTracker;
 use crate::error::MountError;
 use crate::files::files_tmpfs::{FilesTmpfs, TmpfsFile};
 use crate::syscalls;
@@ -24,13 +26,15 @@ pub(super) struct Cover {
 
 impl Cover {
     /// Mounts `data` over `file`, which the task sees at `path`, with the same owner and mode.
+    /// Also returns a watch for the task's reads of the cover.
     pub(super) fn mount(
         task: &Namespace<'_>,
         file: &VerifiedFile,
         path: &Path,
         data: &[u8],
-    ) -> Result<Self, ChangeError> {
-        let target = task.find(path)?;
+        reads: &ReadTracker,
+    ) -> Result<(Self, Option<FileWatch>), ChangeError> {
+        let target = reads.look_up(|| task.find(path))?;
         if (target.device, target.inode) != (file.status.st_dev, file.status.st_ino) {
             return Err(ChangeError::Hidden {
                 path: path.to_owned(),
@@ -61,9 +65,10 @@ impl Cover {
                 _tmpfs: tmpfs,
             })
         })?;
+        let watch = reads.add(cover.mount.as_fd(), Access::Never);
         task.run(|| syscalls::attach_over(cover.mount.as_fd(), target.descriptor.as_fd()))?
             .map_err(step("mount over a file"))?;
-        Ok(cover)
+        Ok((cover, watch))
     }
 
     pub(super) fn remove(self, task: &Namespace<'_>) -> Result<(), ChangeError> {

@@ -15,6 +15,7 @@
 mod container;
 mod cover;
 mod error;
+mod inotify;
 mod lease;
 pub(crate) mod mount_table;
 mod namespace;
@@ -36,12 +37,13 @@ use crate::process::signals;
 use cover::Cover;
 pub use error::ChangeError;
 use error::step;
+pub use inotify::{Access, FileWatch, WatchError, watch_problem};
 use lease::{Leases, Rewrite};
 use namespace::{HomeNamespace, Namespace};
 use native::NativeTmpfs;
 use own_file::VerifiedFile;
 pub use read::read_file;
-pub use reads::{Access, ReadTracker};
+pub use reads::{ReadTracker, Rewrites};
 
 /// How long to wait for leases. A reader in a tight loop delays them by a few milliseconds.
 const LEASE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -88,7 +90,7 @@ pub fn change_files(
     if files.is_empty() {
         return Ok(false);
     }
-    reads.inotify();
+    reads.prepare();
     on_own_thread(process, || change(process, files_of, files, reads))
 }
 
@@ -102,7 +104,7 @@ pub fn differing_files(
     contents: &[NewContent],
     reads: &ReadTracker,
 ) -> Result<Vec<bool>, ChangeError> {
-    let files = open_files(process, files_of, contents)?;
+    let files = open_files(process, files_of, contents, reads)?;
     let differs = |(file, new): Outdated<'_>| {
         let is_same = reads.compare(file, &new.name, &new.data);
         Ok(!is_same.map_err(step("read a file"))?)
@@ -126,7 +128,7 @@ pub fn watch_files(
         ..NewContent::default()
     };
     let contents: Vec<_> = reads.names.iter().map(empty).collect();
-    for (file, new) in open_files(process, files_of, &contents)?
+    for (file, new) in open_files(process, files_of, &contents, reads)?
         .iter()
         .zip(&contents)
     {
@@ -139,15 +141,17 @@ fn open_files(
     process: &RunningProcess,
     files_of: FileOrigin,
     contents: &[NewContent],
+    reads: &ReadTracker,
 ) -> Result<Vec<VerifiedFile>, ChangeError> {
+    reads.prepare();
     on_own_thread(process, || {
         let home = HomeNamespace::new()?;
         let task = home.task(process)?;
         let mounts = task.mounts()?;
-        match files_of {
+        reads.look_up(|| match files_of {
             FileOrigin::NativeTask => Ok(native::open(&task, &mounts, contents)?.1),
             FileOrigin::Container => Ok(container::open(&task, &mounts, contents)?.1),
-        }
+        })
     })
 }
 
@@ -185,7 +189,7 @@ fn change(
     let mounts = cover::remove_leftovers(&task)?;
     match files_of {
         FileOrigin::NativeTask => {
-            let (tmpfs, files) = native::open(&task, &mounts, contents)?;
+            let (tmpfs, files) = reads.look_up(|| native::open(&task, &mounts, contents))?;
             let outdated = outdated(&files, contents, reads)?;
             if !outdated.is_empty() {
                 write_native(&task, &tmpfs, &outdated, reads)?;
@@ -193,7 +197,7 @@ fn change(
             Ok(!outdated.is_empty())
         }
         FileOrigin::Container => {
-            let (tmpfs, files) = container::open(&task, &mounts, contents)?;
+            let (tmpfs, files) = reads.look_up(|| container::open(&task, &mounts, contents))?;
             let outdated = outdated(&files, contents, reads)?;
             let written = if outdated.is_empty() {
                 Ok(false)
@@ -265,35 +269,42 @@ fn write(
     let mut rewrites = Vec::with_capacity(files.len());
     for (file, new) in files {
         rewrites.push(Rewrite {
-            file: file
-                .open(OFlags::WRONLY)
+            file: reads
+                .open(file, OFlags::WRONLY)
                 .map_err(step("open a file for writing"))?,
             data: &new.data,
         });
     }
-    let write_all = |so_far| {
-        let written = lease::write_all(&rewrites);
-        for (file, new) in files {
-            reads.restart(file, &new.name, so_far);
-        }
-        written
-    };
     if let Some(_leases) = Leases::take(&rewrites, timeout)? {
-        // No process has the files open, so the new watches see exactly the reads of the new data.
-        return write_all(Access::Never);
+        let written = lease::write_all(&rewrites);
+        // No process has the files open, so the watches see exactly the reads of the new data.
+        for (file, _) in files {
+            reads.restart(file, Access::Never, Vec::new());
+        }
+        return written;
     }
     // A file is in use, so mount the new content over each file while it is rewritten. Only a
     // process that already has a file open can see a partial write.
-    let mut covers = Vec::new();
+    let (mut covers, mut watches) = (Vec::new(), Vec::new());
     let covered = files.iter().try_for_each(|(file, new)| {
+        let watches = watches.push_mut(Vec::new());
         file.paths.iter().try_for_each(|path| {
-            Cover::mount(task, file, path, &new.data).map(|cover| covers.push(cover))
+            let (cover, watch) = Cover::mount(task, file, path, &new.data, reads)?;
+            covers.push(cover);
+            watches.extend(watch);
+            Ok(())
         })
     });
     if covered.is_ok() {
         // If the write fails, the temporary mounts stay until the next change.
-        let _leases = Leases::take(&rewrites, timeout)?;
-        write_all(Access::Possible)?;
+        let _leases = Leases::take(&rewrites, timeout).inspect_err(|_| reads.doubt())?;
+        let written = lease::write_all(&rewrites);
+        for ((file, _), covers) in files.iter().zip(watches) {
+            reads.restart(file, Access::Possible, covers);
+        }
+        written?;
+    } else if !covers.is_empty() {
+        reads.doubt();
     }
     let removed = covers.into_iter().try_for_each(|cover| cover.remove(task));
     covered.and(removed)

@@ -1,16 +1,14 @@
 //! A descriptor that is known to refer to one of a task's own files.
 
 use std::fs::File;
-use std::io::{self, Read};
-use std::os::fd::{AsRawFd, OwnedFd};
+use std::io;
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::path::PathBuf;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use rustix::fs::{CWD, FileType, Mode, OFlags, Stat, fstat, openat};
 use rustix::io::Errno;
-use subtle::ConstantTimeEq;
-use zeroize::Zeroizing;
 
 use super::LEASE_TIMEOUT;
 
@@ -42,23 +40,8 @@ impl VerifiedFile {
         }))
     }
 
-    pub(super) fn has(&self, data: &[u8]) -> io::Result<bool> {
-        let mut file = self.open(OFlags::RDONLY)?;
-        if file.metadata()?.len() != data.len() as u64 {
-            return Ok(false);
-        }
-        let mut content = Zeroizing::new(vec![0; data.len()]);
-        file.read_exact(&mut content)?;
-        Ok(content.ct_eq(data).into())
-    }
-
-    /// Returns a path to the file that doesn't involve any of the task's paths.
-    pub(super) fn own_path(&self) -> String {
-        format!("/proc/self/fd/{}", self.descriptor.as_raw_fd())
-    }
-
     pub(super) fn open(&self, access: OFlags) -> io::Result<File> {
-        let itself = self.own_path();
+        let itself = descriptor_path(self.as_fd());
         // A blocking call would wait 45 seconds for a task that holds a lease on its file.
         let flags = access | OFlags::NONBLOCK | OFlags::CLOEXEC;
         let deadline = Instant::now() + LEASE_TIMEOUT;
@@ -69,4 +52,15 @@ impl VerifiedFile {
             }
         }
     }
+}
+
+impl AsFd for VerifiedFile {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.descriptor.as_fd()
+    }
+}
+
+/// Returns a path to an open file that doesn't involve any of a task's paths.
+pub(super) fn descriptor_path(file: BorrowedFd<'_>) -> PathBuf {
+    format!("/proc/self/fd/{}", file.as_raw_fd()).into()
 }

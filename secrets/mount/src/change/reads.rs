@@ -1,44 +1,19 @@
-//! Detects whether a task has read its files, with one inotify instance for all tasks.
-//!
-//! Only `IN_ACCESS` proves a read. An open without a read proves nothing either way, because
-//! inotify doesn't report reads from a mapping. A watch ends with the first read, so a program that
-//! keeps rereading a file costs nothing.
+//! Tracks whether a task has read its files, across changes to their content.
 
 use std::collections::HashMap;
-use std::io;
-use std::mem::MaybeUninit;
-use std::os::fd::OwnedFd;
+use std::fs::{self, File};
+use std::io::{self, Read};
+use std::os::fd::{AsFd, BorrowedFd};
 use std::path::Path;
-use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
-use std::{fs, thread};
+use std::sync::{Arc, Mutex};
 
-use rustix::event::{PollFd, PollFlags, poll};
-use rustix::fs::inotify::{self, CreateFlags, ReadFlags, WatchFlags};
-use rustix::fs::{CWD, Mode, OFlags, fstat, openat};
-use rustix::io::retry_on_intr;
+use rustix::fs::{CWD, Mode, OFlags, StatVfsMountFlags, fstat, fstatvfs, openat};
+use subtle::ConstantTimeEq;
+use zeroize::Zeroizing;
 
-use super::own_file::VerifiedFile;
-
-/// A watch ends after this many opens without a read, so that a program that keeps mapping its
-/// file can't keep the daemon busy.
-const MAX_OPENS: u32 = 64;
-
-/// `None` if the kernel's limit on inotify instances has been reached.
-static INOTIFY: LazyLock<Option<Arc<Inotify>>> = LazyLock::new(Inotify::start);
-
-/// What is known about reads of a file's current content, from the least evidence to the most.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Access {
-    /// No process has had the file open.
-    #[default]
-    Never,
-    /// A read may have been missed.
-    Possible,
-    /// A process has read the file.
-    Read,
-}
-
-type Listener = Arc<dyn Fn() + Send + Sync>;
+use super::inotify::{self, Access, FileWatch, Listener, OwnEvents, WatchError, lock};
+use super::own_file::{VerifiedFile, descriptor_path};
+use crate::files::locked_pages::Mapping;
 
 /// Watches the files of one task. The default value watches nothing.
 #[derive(Default)]
@@ -46,9 +21,39 @@ pub struct ReadTracker {
     /// The [`NewContent::name`](super::NewContent::name) of each file.
     pub(super) names: Vec<String>,
     listener: Option<Listener>,
-    /// The name and the watch descriptor of each file, by inode number. The descriptor is absent
-    /// if the kernel's limit on watches has been reached.
-    files: Mutex<HashMap<u64, (String, Option<i32>)>>,
+    /// By inode number.
+    files: Mutex<HashMap<u64, TrackedFile>>,
+}
+
+/// How often a tracker has seen the content of a file replaced.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Rewrites {
+    /// The number of replaced contents.
+    pub total: u64,
+    /// How many of them a process may have opened.
+    pub opened: u64,
+}
+
+struct TrackedFile {
+    name: String,
+    /// Absent only while it is being replaced.
+    watch: Option<FileWatch>,
+    /// The covers that showed the current content while it was written.
+    covers: Vec<FileWatch>,
+    rewrites: Rewrites,
+}
+
+impl TrackedFile {
+    fn access(&self) -> Access {
+        let watches = self.watch.iter().chain(&self.covers);
+        (watches.map(FileWatch::access).max()).unwrap_or(Access::Possible)
+    }
+
+    /// Ends the old watch first, because the kernel would give both the same descriptor.
+    fn watch_again(&mut self, add: impl FnOnce() -> Option<FileWatch>) {
+        self.watch.take_if(|watch| watch.error().is_none());
+        self.watch = add();
+    }
 }
 
 impl ReadTracker {
@@ -63,13 +68,23 @@ impl ReadTracker {
         }
     }
 
-    /// Returns the strongest evidence among the files with this name.
+    /// Returns the strongest evidence among the files with this name, up to this moment.
     pub fn access(&self, name: &str) -> Access {
         let files = lock(&self.files);
-        let of_file = |id| Some(lock(&self.inotify()?.watches).get(&id)?.access);
-        let named = files.values().filter(|file| file.0 == name);
-        let found = named.map(|file| file.1.and_then(of_file).unwrap_or(Access::Possible));
-        found.max().unwrap_or(Access::Possible)
+        let named = files.values().filter(|file| file.name == name);
+        (named.map(TrackedFile::access).max()).unwrap_or(Access::Possible)
+    }
+
+    /// Returns the sums for the files with any of these names.
+    pub fn rewrites(&self, names: &[String]) -> Rewrites {
+        let mut sum = Rewrites::default();
+        for file in lock(&self.files).values() {
+            if names.contains(&file.name) {
+                sum.total += file.rewrites.total;
+                sum.opened += file.rewrites.opened;
+            }
+        }
+        sum
     }
 
     /// Returns true once the task's files have been found.
@@ -77,21 +92,38 @@ impl ReadTracker {
         !lock(&self.files).is_empty()
     }
 
-    /// Records that the task may have read its files before they were watched.
+    /// Returns the reason that a file isn't watched. [`watch_files`](super::watch_files) tries
+    /// again.
+    pub fn error(&self) -> Option<Arc<WatchError>> {
+        let files = lock(&self.files);
+        (files.values()).find_map(|file| file.watch.as_ref()?.error().cloned())
+    }
+
+    /// Records that the task may have read its files without a watch seeing it.
     pub fn doubt(&self) {
-        for id in lock(&self.files).values().filter_map(|file| file.1) {
-            self.update(id, |watch| watch.raise(Access::Possible));
-        }
+        self.each_watch(FileWatch::doubt);
+    }
+
+    /// Forgets the opens that a container's runtime has caused so far, and returns true if there
+    /// were any. Call [`doubt`](Self::doubt) unless the program started after this returned.
+    pub fn forget_opens(&self) -> bool {
+        let mut has_opens = false;
+        self.each_watch(|watch| has_opens |= watch.forget_opens());
+        has_opens
     }
 
     /// Watches the files in the directory where an engine prepares a container's secrets and
-    /// configs. Call [`doubt`](Self::doubt) unless the container started after this returned.
+    /// configs. Call [`doubt`](Self::doubt) unless the program started after this returned.
     ///
     /// # Errors
-    /// Fails until the engine has created all of the files.
+    /// Fails until the engine has written all of the files.
     pub fn watch_directory(&self, path: &Path) -> io::Result<()> {
         let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let directory = openat(CWD, path, flags | OFlags::DIRECTORY, Mode::empty())?;
+        // The engine makes the file system read-only when it has finished.
+        if !(fstatvfs(&directory)?.f_flag).contains(StatVfsMountFlags::RDONLY) {
+            return Err(io::ErrorKind::NotFound.into());
+        }
         let device = fstat(&directory)?.st_dev;
         let entries = fs::read_dir(path)?.flatten().map(|entry| entry.file_name());
         let entries: Vec<_> = entries.collect();
@@ -103,168 +135,107 @@ impl ReadTracker {
             VerifiedFile::verify(descriptor, device, Vec::new()).ok()?
         };
         let files: Option<Vec<_>> = self.names.iter().map(open).collect();
-        for (file, name) in files
-            .ok_or(io::ErrorKind::NotFound)?
-            .iter()
-            .zip(&self.names)
-        {
+        let files = files.ok_or(io::ErrorKind::NotFound)?;
+        self.prepare();
+        for (file, name) in files.iter().zip(&self.names) {
             self.watch(file, name, Access::Never);
         }
         Ok(())
     }
 
-    /// The first call starts a thread. It must precede any work in a task's namespace, because a
-    /// thread that shares its root directory with another thread can't change namespaces.
-    pub(super) fn inotify(&self) -> Option<&'static Inotify> {
-        self.listener.as_ref().and_then(|_| INOTIFY.as_deref())
+    /// Must precede any watch, on a thread that doesn't change namespaces.
+    pub(super) fn prepare(&self) {
+        if self.listener.is_some() {
+            inotify::start();
+        }
     }
 
-    /// Starts watching a file unless it is already watched, and returns the watch descriptor.
-    pub(super) fn watch(&self, file: &VerifiedFile, name: &str, access: Access) -> Option<i32> {
-        let add = || self.inotify()?.add(file, access, self.listener.clone()?);
+    /// Starts watching a file unless it is already watched.
+    pub(super) fn watch(&self, file: &VerifiedFile, name: &str, so_far: Access) {
         let mut files = lock(&self.files);
-        let entry = files.entry(file.status.st_ino);
-        entry.or_insert_with(|| (name.to_owned(), add())).1
+        match files.get_mut(&file.status.st_ino) {
+            Some(known) if known.watch.as_ref().is_some_and(FileWatch::is_attached) => {}
+            Some(known) => known.watch_again(|| self.add(file.as_fd(), Access::Possible)),
+            None => {
+                let tracked = TrackedFile {
+                    name: name.to_owned(),
+                    watch: self.add(file.as_fd(), so_far),
+                    covers: Vec::new(),
+                    rewrites: Rewrites::default(),
+                };
+                files.insert(file.status.st_ino, tracked);
+            }
+        }
     }
 
-    /// Discards the evidence about a file's old content, including events that are still queued.
-    pub(super) fn restart(&self, file: &VerifiedFile, name: &str, access: Access) {
-        let old = lock(&self.files).remove(&file.status.st_ino);
-        self.remove(old.and_then(|pair| pair.1));
-        self.watch(file, name, access);
+    /// Creates a watch that isn't part of the results until it is passed to
+    /// [`restart`](Self::restart).
+    pub(super) fn add(&self, file: BorrowedFd<'_>, so_far: Access) -> Option<FileWatch> {
+        let listener = self.listener.clone()?;
+        Some(FileWatch::add(&descriptor_path(file), so_far, listener))
     }
 
-    /// Like [`VerifiedFile::has`], but its one open and one read don't count as the task's.
+    /// Records that a watched file has new content. All events so far are about the old content.
+    /// `if_opened` is what is known about the new content if a process has opened the old one.
+    pub(super) fn restart(&self, file: &VerifiedFile, if_opened: Access, covers: Vec<FileWatch>) {
+        if let Some(known) = lock(&self.files).get_mut(&file.status.st_ino) {
+            known.rewrites.total += 1;
+            // Otherwise, the watch has nothing to forget, and keeping it leaves no gap.
+            if known.access() > Access::Never {
+                known.rewrites.opened += 1;
+                known.watch_again(|| self.add(file.as_fd(), if_opened));
+            }
+            known.covers = covers;
+        }
+    }
+
+    /// Runs work that opens the files only with `O_PATH`.
+    pub(super) fn look_up<T>(&self, work: impl FnOnce() -> T) -> T {
+        self.each_watch(|watch| watch.expect(OwnEvents::Lookups));
+        let done = work();
+        self.each_watch(|watch| watch.expect(OwnEvents::None));
+        done
+    }
+
+    /// Opens a file without counting that as the task's open.
+    pub(super) fn open(&self, file: &VerifiedFile, access: OFlags) -> io::Result<File> {
+        self.own(file, OwnEvents::OneOpen, || file.open(access))
+    }
+
+    /// Returns true if a file has this content, without counting that as the task's read.
     pub(super) fn compare(&self, file: &VerifiedFile, name: &str, data: &[u8]) -> io::Result<bool> {
-        let Some(id) = self.watch(file, name, Access::Possible) else {
-            return file.has(data);
+        self.watch(file, name, Access::Possible);
+        let mut opened = self.open(file, OFlags::RDONLY)?;
+        if opened.metadata()?.len() != data.len() as u64 {
+            return Ok(false);
+        }
+        // inotify merges identical events, so a plain read could hide one of the task's reads.
+        let mut content = Zeroizing::new(vec![0; data.len()]);
+        let mapping = Mapping::new(opened.as_fd(), content.len());
+        if (mapping.and_then(|mapping| mapping.copy_to(&mut content))).is_err() {
+            self.own(file, OwnEvents::OneRead, || opened.read_exact(&mut content))?;
+        }
+        Ok(content.ct_eq(data).into())
+    }
+
+    fn own<T>(&self, file: &VerifiedFile, events: OwnEvents, work: impl FnOnce() -> T) -> T {
+        let expect = |events| {
+            let files = lock(&self.files);
+            let known = files.get(&file.status.st_ino);
+            if let Some(watch) = known.and_then(|known| known.watch.as_ref()) {
+                watch.expect(events);
+            }
         };
-        self.update(id, |watch| watch.own = ReadFlags::OPEN | ReadFlags::ACCESS);
-        let is_same = file.has(data);
-        self.update(id, |watch| watch.own = ReadFlags::empty());
-        is_same
+        expect(events);
+        let done = work();
+        expect(OwnEvents::None);
+        done
     }
 
-    /// Changes a watch after handling its queued events.
-    fn update(&self, id: i32, change: impl FnOnce(&mut Watch)) {
-        if let Some(inotify) = self.inotify()
-            && let Some(watch) = inotify.drain().get_mut(&id)
-        {
-            change(watch);
-        }
+    fn each_watch(&self, visit: impl FnMut(&FileWatch)) {
+        let files = lock(&self.files);
+        files.values().flat_map(|file| &file.watch).for_each(visit);
     }
-
-    fn remove(&self, id: Option<i32>) {
-        if let Some(id) = id
-            && let Some(inotify) = self.inotify()
-        {
-            lock(&inotify.watches).remove(&id);
-            inotify.stop(id);
-        }
-    }
-}
-
-impl Drop for ReadTracker {
-    fn drop(&mut self) {
-        for (_, id) in lock(&self.files).values() {
-            self.remove(*id);
-        }
-    }
-}
-
-struct Watch {
-    access: Access,
-    opens: u32,
-    /// The kinds of events that the daemon is about to cause, once each.
-    own: ReadFlags,
-    listener: Listener,
-}
-
-impl Watch {
-    fn raise(&mut self, access: Access) {
-        if access > self.access {
-            self.access = access;
-            (self.listener)();
-        }
-    }
-}
-
-pub(super) struct Inotify {
-    descriptor: OwnedFd,
-    /// By watch descriptor. The kernel doesn't reuse one until it has handed out 2^31 others.
-    watches: Mutex<HashMap<i32, Watch>>,
-}
-
-impl Inotify {
-    fn start() -> Option<Arc<Self>> {
-        let inotify = Arc::new(Self {
-            descriptor: inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK).ok()?,
-            watches: Mutex::default(),
-        });
-        let shared = Arc::clone(&inotify);
-        let reading = thread::Builder::new().spawn(move || {
-            let mut readable = [PollFd::new(&shared.descriptor, PollFlags::IN)];
-            while retry_on_intr(|| poll(&mut readable, None)).is_ok() {
-                drop(shared.drain());
-            }
-        });
-        reading.ok().map(|_| inotify)
-    }
-
-    fn add(&self, file: &VerifiedFile, access: Access, listener: Listener) -> Option<i32> {
-        // Lock first, so that no event arrives before its watch is known.
-        let mut watches = lock(&self.watches);
-        let events = WatchFlags::OPEN | WatchFlags::ACCESS;
-        let id = inotify::add_watch(&self.descriptor, file.own_path(), events).ok()?;
-        let watch = Watch {
-            access,
-            opens: 0,
-            own: ReadFlags::empty(),
-            listener,
-        };
-        watches.insert(id, watch);
-        Some(id)
-    }
-
-    fn stop(&self, id: i32) {
-        // This fails only if the watch has already ended.
-        let _ = inotify::remove_watch(&self.descriptor, id);
-    }
-
-    /// Handles all queued events, and returns the watches.
-    fn drain(&self) -> MutexGuard<'_, HashMap<i32, Watch>> {
-        let mut watches = lock(&self.watches);
-        let mut buffer = [MaybeUninit::uninit(); 4096];
-        let mut events = inotify::Reader::new(&self.descriptor, &mut buffer);
-        while let Ok(event) = events.next() {
-            let kind = event.events();
-            if kind.contains(ReadFlags::QUEUE_OVERFLOW) {
-                for watch in watches.values_mut() {
-                    watch.raise(Access::Possible);
-                }
-            }
-            let Some(watch) = watches.get_mut(&event.wd()) else {
-                continue;
-            };
-            if watch.own.intersects(kind) {
-                watch.own.remove(kind);
-            } else if kind.contains(ReadFlags::ACCESS) && watch.access < Access::Read {
-                watch.raise(Access::Read);
-                self.stop(event.wd());
-            } else if kind.contains(ReadFlags::OPEN) {
-                watch.raise(Access::Possible);
-                watch.opens += 1;
-                if watch.opens == MAX_OPENS {
-                    self.stop(event.wd());
-                }
-            }
-        }
-        watches
-    }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]
@@ -274,21 +245,32 @@ mod tests {
     use rustix::fs::{MemfdFlags, memfd_create};
 
     use super::*;
+    use crate::change::inotify::MAX_OPENS;
 
-    /// Returns a file in memory, and a tracker that watches it as `a`.
-    fn watched() -> (VerifiedFile, ReadTracker) {
-        let mut file = fs::File::from(memfd_create("a", MemfdFlags::CLOEXEC).unwrap());
+    fn in_memory() -> VerifiedFile {
+        let mut file = File::from(memfd_create("a", MemfdFlags::CLOEXEC).unwrap());
         file.write_all(b"data").unwrap();
         let device = fstat(&file).unwrap().st_dev;
         let file = VerifiedFile::verify(file.into(), device, Vec::new());
-        let (file, reads) = (file.unwrap().unwrap(), ReadTracker::new(Vec::new(), || {}));
-        reads.watch(&file, "a", Access::Never).unwrap();
+        file.unwrap().unwrap()
+    }
+
+    /// Returns a file in memory, and a tracker that watches it as `a`.
+    fn watched() -> (VerifiedFile, ReadTracker) {
+        let (file, reads) = (in_memory(), ReadTracker::new(Vec::new(), || {}));
+        reads.prepare();
+        reads.watch(&file, "a", Access::Never);
+        assert_eq!(reads.error(), None);
         (file, reads)
     }
 
-    fn access(reads: &ReadTracker) -> Access {
-        drop(reads.inotify().unwrap().drain());
-        reads.access("a")
+    fn read(file: &VerifiedFile) {
+        fs::read(descriptor_path(file.as_fd())).unwrap();
+    }
+
+    fn rewrites(reads: &ReadTracker) -> (u64, u64) {
+        let found = reads.rewrites(&["a".to_owned()]);
+        (found.total, found.opened)
     }
 
     #[test]
@@ -297,28 +279,74 @@ mod tests {
         assert_eq!(reads.access("other"), Access::Possible);
         for data in [&b"data"[..], b"longer", b"diff"] {
             assert_eq!(reads.compare(&file, "a", data).unwrap(), data == b"data");
-            assert_eq!(access(&reads), Access::Never);
+            assert_eq!(reads.access("a"), Access::Never);
         }
+        drop(reads.open(&file, OFlags::WRONLY).unwrap());
+        assert_eq!(reads.access("a"), Access::Never);
         drop(file.open(OFlags::RDONLY).unwrap());
-        assert_eq!(access(&reads), Access::Possible);
-        file.has(b"data").unwrap();
-        assert_eq!(access(&reads), Access::Read);
+        assert_eq!(reads.access("a"), Access::Possible);
+        read(&file);
+        assert_eq!(reads.access("a"), Access::Read);
         reads.doubt();
-        assert_eq!(access(&reads), Access::Read);
+        assert_eq!(reads.access("a"), Access::Read);
 
-        reads.restart(&file, "a", Access::Never);
-        file.has(b"data").unwrap();
-        reads.restart(&file, "a", Access::Never);
-        assert_eq!(access(&reads), Access::Never);
+        reads.restart(&file, Access::Never, Vec::new());
+        assert_eq!(reads.access("a"), Access::Never);
         reads.doubt();
-        assert_eq!(access(&reads), Access::Possible);
+        assert_eq!(reads.access("a"), Access::Possible);
+    }
+
+    #[test]
+    fn a_read_just_before_a_rewrite_is_remembered() {
+        let (file, reads) = watched();
+        reads.restart(&file, Access::Never, Vec::new());
+        assert_eq!(rewrites(&reads), (1, 0));
+        read(&file);
+        reads.restart(&file, Access::Never, Vec::new());
+        assert_eq!(
+            (rewrites(&reads), reads.access("a")),
+            ((2, 1), Access::Never)
+        );
+        reads.restart(&file, Access::Never, Vec::new());
+        assert_eq!(rewrites(&reads), (3, 1));
+    }
+
+    #[test]
+    fn a_cover_counts_as_its_file() {
+        let (file, reads) = watched();
+        let cover = in_memory();
+        let covers = Vec::from_iter(reads.add(cover.as_fd(), Access::Never));
+        reads.restart(&file, Access::Possible, covers);
+        assert_eq!(
+            (rewrites(&reads), reads.access("a")),
+            ((1, 0), Access::Never)
+        );
+        read(&cover);
+        assert_eq!(reads.access("a"), Access::Read);
+        reads.restart(&file, Access::Possible, Vec::new());
+        assert_eq!(
+            (rewrites(&reads), reads.access("a")),
+            ((2, 1), Access::Possible)
+        );
+    }
+
+    #[test]
+    fn opens_can_be_forgotten_but_reads_cannot() {
+        let (file, reads) = watched();
+        assert!(!reads.forget_opens());
+        drop(file.open(OFlags::RDONLY).unwrap());
+        assert!(reads.forget_opens());
+        assert_eq!(reads.access("a"), Access::Never);
+        reads.look_up(|| read(&file));
+        assert!(!reads.forget_opens());
+        assert_eq!(reads.access("a"), Access::Read);
     }
 
     #[test]
     fn an_export_does_not_count_as_a_read() {
         let (file, reads) = watched();
         assert_eq!(*crate::change::read::read(&file).unwrap(), b"data");
-        assert_eq!(access(&reads), Access::Possible);
+        assert_eq!(reads.access("a"), Access::Possible);
     }
 
     #[test]
@@ -326,9 +354,9 @@ mod tests {
         let (file, reads) = watched();
         for _ in 0..MAX_OPENS {
             drop(file.open(OFlags::RDONLY).unwrap());
-            assert_eq!(access(&reads), Access::Possible);
+            assert_eq!(reads.access("a"), Access::Possible);
         }
-        file.has(b"data").unwrap();
-        assert_eq!(access(&reads), Access::Possible);
+        read(&file);
+        assert_eq!(reads.access("a"), Access::Possible);
     }
 }

@@ -141,11 +141,37 @@ pub fn start_time(pid: u32) -> Option<u64> {
     stat_field(pid, 22)?.parse().ok()
 }
 
-/// Returns true if a process was certainly created after this [`time_since_boot`].
-pub fn is_started_after(pid: u32, time: Duration) -> bool {
-    /// Linux reports start times in hundredths of a second, rounded down.
-    const TICK_MILLIS: u64 = 10;
-    start_time(pid).is_some_and(|at| Duration::from_millis(at.saturating_mul(TICK_MILLIS)) > time)
+/// A moment in time, and the containers that hadn't executed their programs by then.
+pub struct StartLine {
+    since_boot: Duration,
+    /// The processes that were still running runc's code.
+    in_runtime: Vec<u32>,
+}
+
+impl StartLine {
+    /// Marks the current moment. This reads the name of every process.
+    pub fn now() -> Self {
+        let since_boot = time_since_boot();
+        let mut in_runtime = processes().unwrap_or_default();
+        // The newest processes are the ones that are about to execute their programs.
+        in_runtime.reverse();
+        in_runtime.retain(|pid| {
+            fs::read(format!("/proc/{pid}/comm")).is_ok_and(|name| name.starts_with(b"runc:["))
+        });
+        Self {
+            since_boot,
+            in_runtime,
+        }
+    }
+
+    /// Returns true if a container's main process certainly executed its program after this moment.
+    pub fn precedes_program(&self, pid: u32) -> bool {
+        /// Linux reports start times in hundredths of a second, rounded down.
+        const TICK_MILLIS: u64 = 10;
+        let started = start_time(pid).map(|at| at.saturating_mul(TICK_MILLIS));
+        self.in_runtime.contains(&pid)
+            || started.is_some_and(|millis| Duration::from_millis(millis) > self.since_boot)
+    }
 }
 
 /// Returns true if the process with this PID and start time exists and is not a zombie.

@@ -247,6 +247,12 @@ impl Daemon {
         let failing = methods.iter().flat_map(|method| &method.problem);
         warnings.extend(coded(WarningCode::UnlockMethodFailing, failing));
         warnings.extend(self.unlock_warnings());
+        warnings.extend(waxseal_mount::watch_problem().map(|error| {
+            WarningCode::ReadDetectionOff.warning(format!(
+                "this node can't tell whether some tasks read their files, so a change may replace \
+                 them needlessly: {error}"
+            ))
+        }));
         let identities = self.context.identities.summary();
         let overdue = identities.overdue.iter();
         let severity = overdue

@@ -25,6 +25,7 @@ const NOT_SIMULATED: &[Code] = &[
     // These describe the real kernel and file system.
     Code::DiskFilling,
     Code::MemoryUnprotected,
+    Code::ReadDetectionOff,
     Code::VersionUnread,
     // These need a task with a service identity, which is delivered through a real mount.
     Code::IdentityRenewalOverdue,
