@@ -39,8 +39,8 @@ pub(super) fn check(inputs: &Inputs, state: &State, findings: &mut Vec<Finding>)
             .filter(|value| value.is_only_copy)
             .filter_map(|value| {
                 let end = OffsetDateTime::from_unix_timestamp(value.until).ok()?;
-                let name = value.name;
-                let what = format!("the value of the removed secret {name}");
+                let (kind, name) = (value.kind, value.name);
+                let what = format!("the value of the removed {kind} {name}");
                 let found = expiring(
                     inputs,
                     Code::RetainedValueExpiring,
@@ -48,7 +48,7 @@ pub(super) fn check(inputs: &Inputs, state: &State, findings: &mut Vec<Finding>)
                     end,
                     SHORT_NOTICE,
                 )?;
-                let found = found.about(subject("secret", "", name));
+                let found = found.about(subject(kind.as_str(), "", name));
                 Some(found.severity(Severity::Notice))
             }),
     );

@@ -43,21 +43,20 @@ const FOLLOW_INTERVAL: Duration = Duration::from_millis(500);
 /// Every action that a record can have. Never remove one, because older records keep it.
 const ACTIONS: &str = "\
     audit.delete audit.start autolock.dismiss backup.create backup.restore backup.store \
-    certificate.issue certificate.revoke config.allow config.create config.prune config.refresh \
-    config.reject config.remove config.retry config.rollback config.update engine.adopt \
-    engine.call identity.issue identity.renew identity.update join_token.create join_token.revoke \
-    keys.dismiss keys.retire logs.read manager.contact manager.enroll manager.unlock \
-    network.attach network.create network.remove network.rotate_keys node.address node.approve \
-    node.join \
-    node.leave node.quarantine node.rejoin node.remove node.renew node.unlock node.unlock_share \
-    node.update recovery.dismiss recovery.start request.deny request.overflow secret.allow \
-    secret.confirm secret.create secret.grant secret.keys secret.overflow secret.prune \
-    secret.purge secret.refresh secret.reject secret.remove secret.retry secret.rollback \
-    secret.send secret.update service.create service.remove service.rollback service.update \
-    source.create source.remove source.update stack.confine stack.release swarm.init \
-    swarm.tokens.read swarm.update takeover.back takeover.cancel takeover.finish takeover.freeze \
-    takeover.import takeover.recover takeover.run unlock_key.read unlock_key.split user.ca.create \
-    user.ca.rotate user.create user.remove user.update";
+    certificate.issue certificate.revoke config.allow config.create config.prune config.purge \
+    config.refresh config.reject config.remove config.retry config.rollback config.update \
+    engine.adopt engine.call identity.issue identity.renew identity.update join_token.create \
+    join_token.revoke keys.dismiss keys.retire logs.read manager.contact manager.enroll \
+    manager.unlock network.attach network.create network.remove network.rotate_keys node.address \
+    node.approve node.join node.leave node.quarantine node.rejoin node.remove node.renew \
+    node.unlock node.unlock_share node.update recovery.dismiss recovery.start request.deny \
+    request.overflow secret.allow secret.confirm secret.create secret.grant secret.keys \
+    secret.overflow secret.prune secret.purge secret.refresh secret.reject secret.remove \
+    secret.retry secret.rollback secret.send secret.update service.create service.remove \
+    service.rollback service.update source.create source.remove source.update stack.confine \
+    stack.release swarm.init swarm.tokens.read swarm.update takeover.back takeover.cancel \
+    takeover.finish takeover.freeze takeover.import takeover.recover takeover.run unlock_key.read \
+    unlock_key.split user.ca.create user.ca.rotate user.create user.remove user.update";
 
 pub(crate) fn routes() -> Routes {
     Routes::new()

@@ -185,7 +185,8 @@ fn retained(cx: &Context, values: &[RetainedValue]) -> Markup {
         p {
             "When you remove a generated secret or an ACME certificate, the cluster keeps its \
              value "
-            "for a while. If you create the same secret again, it gets that value back."
+            "for a while. It does the same for a stack's secret or config whose value isn't in its \
+             file. If you create the same object again, it gets that value back."
         }
     };
     if values.is_empty() {
@@ -200,16 +201,18 @@ fn retained(cx: &Context, values: &[RetainedValue]) -> Markup {
     }
     let (shown, pager) = paged(cx, &values);
     let rows = shown.iter().map(|value| {
+        let noun = if value.is_config { "config" } else { "secret" };
         [
             text(&value.name),
+            text(&value.stack),
             dates::relative(cx, &value.removed_at),
             dates::relative(cx, &value.retained_until),
-            command(cx, &["secret", "rm", "--retained", &value.name]),
+            command(cx, &[noun, "rm", "--retained", &value.name]),
         ]
     });
     html! {
         div.intro { (explanation) }
-        (table(["Name", "Removed", "Expires", "To erase it now"], rows)) (pager)
+        (table(["Name", "Stack", "Removed", "Expires", "To erase it now"], rows)) (pager)
     }
 }
 

@@ -21,6 +21,7 @@ use waxseal_cluster::{
     secret_name, shell_word,
     sources::{RefreshOptions, Reports},
 };
+use waxseal_secrets::Kind;
 
 use crate::{
     access::limits,
@@ -127,6 +128,8 @@ fn origins(state: &ClusterState, grant: &Grant, reports: &Reports) -> Origins {
         .filter(|retained| grant.scope.owns(retained.name));
     let retained = retained.map(|retained| RetainedValue {
         name: retained.name.to_owned(),
+        is_config: retained.kind == Kind::Config,
+        stack: retained.stack.to_owned(),
         removed_at: timestamp_text(Some(&retained.removed_at)),
         retained_until: seconds_text(retained.until),
     });
@@ -299,15 +302,20 @@ async fn purge(
     Json(PurgeRequest {
         name,
         retained_only,
+        is_config,
     }): Json<PurgeRequest>,
 ) -> Result<Response, Problem> {
+    let retained_only = retained_only || is_config;
+    let is_retained = |state: &ClusterState| {
+        let mut values = state.retained_values();
+        grant.scope.owns(&name)
+            && values.any(|value| {
+                (value.kind == Kind::Config) == is_config && value.name.eq_ignore_ascii_case(&name)
+            })
+    };
     let lookup = api.read(|state| {
-        let mut retained = state.retained_values();
-        let is_retained = retained.any(|retained| retained.name.eq_ignore_ascii_case(&name));
         // The name of a retained value must not be mistaken for the prefix of another secret's ID.
-        if retained_only
-            || is_retained && grant.scope.owns(&name) && state.secret_named(&name).is_none()
-        {
+        if retained_only || is_retained(state) && state.secret_named(&name).is_none() {
             return None;
         }
         Some::<Lookup<Secret>>(grant.scope.find(state, &name))
@@ -320,14 +328,9 @@ async fn purge(
         name: secret.as_deref().map_or(&*name, secret_name).to_owned(),
         secret_id: secret.map(|secret| secret.id.clone()).unwrap_or_default(),
         only_if_expired: false,
-        is_config: false,
+        is_config,
     };
-    let has_value = |state: &ClusterState| {
-        state
-            .retained_values()
-            .any(|retained| retained.name.eq_ignore_ascii_case(&name))
-    };
-    if retained_only && !(grant.scope.owns(&name) && api.read(has_value).await?) {
+    if retained_only && !api.read(is_retained).await? {
         return Err(ApiError::not_found("retained value", &name).into());
     }
     api.propose(actor, Op::PurgeSecret(op)).await?;

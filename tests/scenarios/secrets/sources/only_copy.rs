@@ -1,4 +1,5 @@
-//! Tests that generated values survive the removal of their stack and the loss of all managers.
+//! Tests that values that only the cluster has survive the removal of their stack and the loss of
+//! all managers.
 
 use std::{fs, os::unix::fs::MetadataExt, path::Path};
 
@@ -35,6 +36,69 @@ fn every_generated_version_outlives_its_stack() -> Result<()> {
         rejects(&node.cli, "secret rm --retained shop_pw", "not found")?;
         warns(&node, WARNING, false)?;
         has_value(&node, "shop_pw", "mistake")?;
+        leave(&node)
+    })
+}
+
+#[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
+fn an_updated_value_outlives_its_stack() -> Result<()> {
+    scenario("sources-overridden", |scene| {
+        let node = scene.waxseal("node")?;
+        node.init(&[])?;
+        // The secret and the config have the same name and the same file.
+        let deploy = |data| {
+            let files = json!({"pw": {"file": write(scene, "pw", data)?}});
+            let reader = json!({
+                "image": "host",
+                "command": ["sleep", "1000"],
+                "stop_signal": "KILL",
+                "networks": ["host"],
+                "secrets": ["pw"],
+                "configs": [{"source": "pw", "target": "/run/secrets/conf"}],
+            });
+            let stack = json!({
+                "version": "3.8",
+                "services": {"reader": reader},
+                "networks": {"host": {"external": true}},
+                "secrets": files,
+                "configs": files,
+            });
+            let file = write(scene, "shop.yml", &stack.to_string())?;
+            ok(
+                &node.docker,
+                &format!("stack deploy --resolve-image=never -c {file} shop"),
+            )
+        };
+        let has_values = |secret, config| {
+            has_value(&node, "shop_pw", secret)?;
+            has_value(&node, "shop_conf", config)
+        };
+        let retained = |kind| ok(&node.cli, &format!("{kind} ls --retained --quiet"));
+        deploy("leaked")?;
+        has_values("leaked", "leaked")?;
+        for kind in ["secret", "config"] {
+            let file = write(scene, "new", &format!("new {kind}"))?;
+            ok(&node.cli, &format!("{kind} update --detach shop_pw {file}"))?;
+        }
+        ok(&node.docker, "stack rm shop")?;
+        ensure!(retained("secret")?.trim() == "shop_pw" && retained("config")?.trim() == "shop_pw");
+        // The first deploy creates the objects, and the second one updates them.
+        deploy("leaked")?;
+        deploy("leaked")?;
+        has_values("new secret", "new config")?;
+
+        ok(&node.docker, "stack rm shop")?;
+        ok(&node.cli, "config rm --retained shop_pw")?;
+        rejects(&node.cli, "config rm --retained shop_pw", "not found")?;
+        deploy("edited")?;
+        has_values("edited", "edited")?;
+        rejects(&node.cli, "config rollback shop_pw", "no such version")?;
+        ok(&node.cli, "secret rollback shop_pw")?;
+        has_values("new secret", "edited")?;
+
+        ok(&node.docker, "stack rm shop")?;
+        ensure!(retained("secret")?.trim() == "shop_pw" && retained("config")?.trim().is_empty());
         leave(&node)
     })
 }

@@ -1,7 +1,7 @@
 //! The differences between secrets and configs.
 
 /// The differences between secrets and configs.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Kind {
     /// "secret" or "config".
     pub(crate) noun: &'static str,

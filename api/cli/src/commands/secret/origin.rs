@@ -10,7 +10,7 @@ use waxseal_api_types::{
 use waxseal_client::{Client, Error};
 use waxseal_cluster::{counted, shell_word};
 
-use super::{Kind, SECRET};
+use super::{CONFIG, Kind, SECRET};
 use crate::{
     commands::source::describe_status,
     failure::Failure,
@@ -102,28 +102,39 @@ pub(super) fn describe(pairs: &mut Pairs, origin: &SecretOrigin) {
 }
 
 pub(super) fn mention_retained(origins: &Origins) {
-    if !origins.retained.is_empty() {
+    let count = origins.retained.iter().filter(|it| !it.is_config).count();
+    if count > 0 {
         output::note(format!(
             "\nThe cluster retains the data of {}. Run `waxseal secret ls --retained` \
              for details.",
-            counted(origins.retained.len(), "removed secret")
+            counted(count, "removed secret")
         ));
     }
 }
 
-pub(super) async fn list_retained(client: &Client, shown: ListFormat) -> Result<(), Failure> {
-    let origins = client.secret_origins().await?;
-    let raw = output::by_name(json!(origins.retained), "/name");
+/// Returns the retained values of removed secrets, or of removed configs.
+pub(super) async fn retained(client: &Client, kind: Kind) -> Result<Vec<RetainedValue>, Error> {
+    let mut values = client.secret_origins().await?.retained;
+    values.retain(|value| value.is_config == (kind == CONFIG));
+    Ok(values)
+}
+
+pub(super) async fn list_retained(
+    client: &Client,
+    kind: Kind,
+    shown: ListFormat,
+) -> Result<(), Failure> {
+    let raw = output::by_name(json!(retained(client, kind).await?), "/name");
     let values = shown.print_or_decode(raw, |values: &Vec<RetainedValue>| {
         values.iter().map(|value| value.name.clone()).collect()
     });
     let Some(values) = values? else {
         return Ok(());
     };
-    let mut table = Table::new(&["NAME", "REMOVED", "RETAINED UNTIL"]);
+    let mut table = Table::new(&["NAME", "REMOVED", "RETAINED UNTIL", "STACK"]);
     for value in values {
         let (removed, erased) = (ago(&value.removed_at), until(&value.retained_until));
-        table.row([value.name, removed, erased]);
+        table.row([value.name, removed, erased, value.stack]);
     }
     table.print()
 }

@@ -7,64 +7,54 @@ use waxseal_api_types::{
 use waxseal_client::Client;
 use waxseal_cluster::shell_word;
 
-use super::{CONFIG, Kind, RemoveArgs, SECRET};
+use super::{CONFIG, Kind, RemoveArgs, SECRET, origin::retained};
 use crate::{
     commands::batch::Removal,
     failure::Failure,
     output::{self, decode_response, shown, until},
 };
 
-pub(super) async fn configs(client: &Client, args: &RemoveArgs) -> Result<(), Failure> {
-    let removal = Removal {
-        action: ["remove config", "removed config"],
-        dry_run: args.dry_run,
+/// Removes secrets or configs, and points out the ones whose values are retained.
+pub(super) async fn run(client: &Client, kind: Kind, args: &RemoveArgs) -> Result<(), Failure> {
+    if args.retained {
+        return purge(client, kind, args).await;
+    }
+    let action = if kind == CONFIG {
+        ["remove config", "removed config"]
+    } else {
+        ["remove secret", "removed secret"]
     };
-    let check = async |name: &str| check_unused(client, CONFIG, name).await;
-    removal
-        .delete(client, CONFIG.route, &args.names, check)
-        .await
-}
-
-/// Removes secrets, and points out the ones whose values are retained.
-pub(super) async fn secrets(client: &Client, args: &RemoveArgs) -> Result<(), Failure> {
-    let removal = Removal {
-        action: ["remove secret", "removed secret"],
-        dry_run: args.dry_run,
-    };
+    let dry_run = args.dry_run;
     // The arguments can be IDs, which can't be resolved after the removal.
-    let before = client.secret_origins().await.unwrap_or_default();
-    let check = async |name: &str| check_unused(client, SECRET, name).await;
-    let outcome = removal
-        .delete(client, SECRET.route, &args.names, check)
+    let before = retained(client, kind).await.unwrap_or_default();
+    let check = async |name: &str| check_unused(client, kind, name).await;
+    let outcome = Removal { action, dry_run }
+        .delete(client, kind.route, &args.names, check)
         .await;
     if args.dry_run {
         return outcome;
     }
     let is_given = |name: &str| args.names.iter().any(|it| it.eq_ignore_ascii_case(name));
-    let after = client.secret_origins().await.unwrap_or_default();
-    for value in after.retained {
-        if is_given(&value.name) || before.retained.iter().all(|it| it.name != value.name) {
+    for value in retained(client, kind).await.unwrap_or_default() {
+        if is_given(&value.name) || before.iter().all(|it| it.name != value.name) {
             let name = shell_word(&value.name);
             output::note(format!(
                 "{name}: the value is retained until {}; to erase it now, run `waxseal \
-                 secret rm --retained {name}`",
-                shown(&until(&value.retained_until))
+                 {} rm --retained {name}`",
+                shown(&until(&value.retained_until)),
+                kind.noun
             ));
         }
     }
     outcome
 }
 
-/// Erases retained values and, unless `retained_only`, removes the secrets.
-pub(super) async fn purge(
-    client: &Client,
-    args: &RemoveArgs,
-    retained_only: bool,
-) -> Result<(), Failure> {
+/// Erases retained values and, without `--retained`, removes the secrets.
+pub(super) async fn purge(client: &Client, kind: Kind, args: &RemoveArgs) -> Result<(), Failure> {
+    let retained_only = args.retained;
     let check = async |name: &str| {
-        let origins = client.secret_origins().await?;
-        let is_retained = origins
-            .retained
+        let is_retained = retained(client, kind)
+            .await?
             .iter()
             .any(|value| value.name.eq_ignore_ascii_case(name));
         if retained_only && !is_retained {
@@ -86,6 +76,7 @@ pub(super) async fn purge(
         let request = PurgeRequest {
             name: name.to_owned(),
             retained_only,
+            is_config: kind == CONFIG,
         };
         Ok(client
             .post_ignoring_response("/waxseal/v1/secrets/purge", &request)
