@@ -40,6 +40,8 @@
 //! - `one-socket` compares a Docker Engine behind the Waxseal daemon with the engine's own socket.
 //! - `exec-output` does the same for a gigabyte of output from `docker exec`.
 //! - `first-container` times `swarm init` and `swarm join` until a container runs.
+//! - `rollouts` times `waxseal secret update` with three containers: a good value, a bad value, and
+//!   a program that reads only at startup, which it compares with `docker service update --force`.
 //! - `console` loads each page of the web console, and runs `waxseal doctor`, with 1,000 nodes and
 //!   10,000 secrets. Set `WAXSEAL_CONSOLE_NODES` for another size.
 //! - `logs` reads a million lines with `docker service logs`.
@@ -67,7 +69,7 @@ use anyhow::{Context, Result, bail, ensure};
 use waxseal_tests::{Scene, scenario};
 
 use crate::{
-    engine::{first_container, launcher, logs, one_socket, takeover},
+    engine::{first_container, launcher, logs, one_socket, rollouts, takeover},
     one_manager::{audit, backup, joins, lists, releases, secrets, unlock, vault},
     three_managers::{catchup, failover, managers, standing},
 };
@@ -78,7 +80,7 @@ const ROUNDS: usize = 3;
 const MAX_ROUNDS: usize = 20;
 
 /// The parts that can be run individually.
-const PARTS: [&str; 39] = [
+const PARTS: [&str; 40] = [
     "floor",
     "secrets",
     "vault",
@@ -103,6 +105,7 @@ const PARTS: [&str; 39] = [
     "one-socket",
     "exec-output",
     "first-container",
+    "rollouts",
     "logs",
     "launcher",
     "takeover",
@@ -227,6 +230,7 @@ fn measure_part(scene: &Scene, part: &str, rounds: usize) -> Result<()> {
         "one-socket" => one_socket::one_socket(scene, rounds),
         "exec-output" => one_socket::exec_output(scene, rounds),
         "first-container" => first_container::first_container(scene, rounds),
+        "rollouts" => rollouts::rollouts(scene, rounds),
         "logs" => logs::logs(scene, rounds),
         "launcher" => launcher::launcher(scene, rounds),
         "takeover" => takeover::takeover(rounds),

@@ -116,6 +116,8 @@ pub(super) fn run_service(host: &mut Host, engine: &Engine, secret: &Value) -> R
     let secrets = json!([{ "SecretID": id, "SecretName": "key", "File": file }]);
     let spec = json!({
         "Name": "web",
+        // This measures only delivery, so there is no trial. Simulated tasks never report a read.
+        "Labels": { "waxseal.secrets": "inplace", "waxseal.secrets.failure-action": "continue" },
         "TaskTemplate": { "ContainerSpec": { "Image": "none:1", "Secrets": secrets } },
         "Mode": { "Replicated": { "Replicas": TASKS } },
     });
