@@ -10,7 +10,7 @@ pub(super) const SOON: Duration = Duration::from_secs(120);
 
 /// Each feature's level and `waxseal` command, in an order that works. `FILE` stands for a `.env`
 /// file, and `SECRET` for an existing secret.
-const FEATURES: [(u32, &str); 20] = [
+const FEATURES: [(u32, &str); 22] = [
     (11, "audit ls"),
     (11, "audit checkpoint"),
     (11, "audit export"),
@@ -35,6 +35,8 @@ const FEATURES: [(u32, &str); 20] = [
     (13, "secret import --prefix imported_ FILE"),
     (15, "secret update --safe imported_NAME FILE"),
     (15, "swarm update --secret-rollout immediate"),
+    (15, "swarm update --secret-rollout safe"),
+    (19, "secret update --immediate imported_NAME FILE"),
 ];
 
 /// The console's pages, except for the audit log.

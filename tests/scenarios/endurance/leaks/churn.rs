@@ -76,7 +76,9 @@ impl Cluster {
         create(manager, "secrets", "resident", "first")?;
         let flags = "--network host --secret resident --label waxseal.identity.lifetime=1m \
                      --label waxseal.identity.jwt.api=api";
-        start_service(manager, "resident-native", flags, "host")?;
+        // The container gets a trial for each version, and the native tasks skip it.
+        let native = format!("{flags} --label waxseal.secrets.failure-action=continue");
+        start_service(manager, "resident-native", &native, "host")?;
         start_service(manager, "resident-container", flags, "bb:1")?;
         tasks_are(manager, "resident", RESIDENT_TASKS, |_| true)?;
         Ok(cluster)
@@ -198,7 +200,8 @@ fn churn_services(manager: &Waxseal, name: &str) -> Result<()> {
     }
     let count = usize::from(NODES) + 1;
     tasks_are(manager, name, count, |_| true)?;
-    let update = ["secret", "update", "--wait", name, "-"];
+    // A trial ends only after a heartbeat, which would take most of the round.
+    let update = ["secret", "update", "--immediate", name, "-"];
     manager.cli.ok_with_input(&update, b"second")?;
     for (service, ..) in &services {
         docker.ok_line(&format!(

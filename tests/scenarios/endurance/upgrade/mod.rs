@@ -1,6 +1,8 @@
 //! Tests a rolling upgrade from earlier releases, under load. It follows the upgrade steps in
 //! `docs/how-to/install.md`, and needs the binary that `tests/install/releases` builds.
 
+mod rollouts;
+
 use std::{
     collections::BTreeMap,
     fs,
@@ -11,7 +13,7 @@ use std::{
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 use waxseal_cluster::{
-    ACCESS_LEVEL, FEATURE_LEVEL, IDENTITY_LEVEL, RELEASE_0_4_LEVEL, TRUST_LEVEL,
+    ACCESS_LEVEL, FEATURE_LEVEL, IDENTITY_LEVEL, RELEASE_0_4_LEVEL, RELEASE_0_6_LEVEL, TRUST_LEVEL,
     feature_level_plugin,
 };
 use waxseal_tests::{
@@ -167,8 +169,9 @@ impl<'a> Cluster<'a> {
         docker.ok_line("network create --driver overlay front")?;
         let manager = &swarm.managers.nodes[0];
         let overlay = "--network front --endpoint-mode dnsrr bb:1";
-        create_reader(manager, "containers", overlay)?;
-        create_reader(manager, "native", "--network host host")?;
+        let policy = policy(old_level);
+        create_reader(manager, "containers", &format!("{policy} {overlay}"))?;
+        create_reader(manager, "native", &format!("{policy} --network host host"))?;
         let mut tasks = running(manager, "containers", NODES)?;
         tasks.extend(running(manager, "native", NODES)?);
         let confined = (old_level >= ACCESS_LEVEL).then(|| {
@@ -282,6 +285,10 @@ impl<'a> Cluster<'a> {
                     .context(format!("manager {index}"))?;
                 level_10_waits(node)?;
             }
+            let immediate = ["secret", "update", "--immediate", UNUSED, "-"];
+            let said = node.cli.fails_with_input(&immediate, b"early")?;
+            let level = format!("requires feature level {RELEASE_0_6_LEVEL}");
+            ensure!(said.contains(&level), "{said}");
             let is_early = self.old_level < TRUST_LEVEL && has_file(node, HISTORY);
             ensure!(!is_early, "the history started too early");
             let is_early = self.old_level < RELEASE_0_4_LEVEL && has_file(node, FLOOR);
@@ -307,6 +314,7 @@ impl<'a> Cluster<'a> {
         for index in 0..MANAGERS {
             self.secret_version += 1;
             let data = secret_data(self.secret_version);
+            // The old CLI doesn't wait by default.
             let update = ["secret", "update", "--wait", "key", "-"];
             let cli = &self.node(index).cli;
             cli.ok_with_input(&update, data.as_bytes())?;
@@ -319,7 +327,9 @@ impl<'a> Cluster<'a> {
     fn the_old_worker_keeps_working(&mut self) -> Result<()> {
         let manager = self.node(0);
         manager.cli.ok_line("ca rotate")?;
-        create_reader(manager, "later", "--secret generated --network host bb:1")?;
+        let policy = policy(self.old_level);
+        let flags = format!("{policy} --secret generated --network host bb:1");
+        create_reader(manager, "later", &flags)?;
         for pid in running(manager, "later", NODES)?.into_values() {
             let generated = fs::read(format!("/proc/{pid}/root/run/secrets/generated"))?;
             ensure!(generated.len() == 32, "{} bytes", generated.len());
@@ -339,7 +349,7 @@ impl<'a> Cluster<'a> {
             );
             Ok(())
         })?;
-        // Otherwise, `secret update --wait` would wait for that task to start.
+        // Otherwise, `secret update` would wait for that task to start.
         manager.docker.ok_line("service rm waiting")?;
         self.secrets_reach_the_tasks()
     }
@@ -420,6 +430,16 @@ impl<'a> Cluster<'a> {
 /// Returns the path that a node runs its binary from.
 fn program(scene: &Scene, index: usize) -> PathBuf {
     scene.dir().join(format!("waxseal-{index}"))
+}
+
+/// Returns the flags that keep an update from replacing a reader on an old worker. Workers before
+/// 0.4.0 don't report reads.
+fn policy(old_level: u32) -> &'static str {
+    if old_level < RELEASE_0_4_LEVEL {
+        "--label waxseal.secrets=inplace"
+    } else {
+        ""
+    }
 }
 
 fn has_file(node: &Waxseal, name: &str) -> bool {
