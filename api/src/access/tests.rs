@@ -508,6 +508,23 @@ async fn attempts_on_hidden_objects_are_recorded_but_ordinary_lookups_are_not() 
     }
 }
 
+#[tokio::test]
+async fn an_update_creates_objects_only_in_the_deployers_stacks() {
+    let world = World::new().await;
+    let deployer = world.user(Role::Deployer);
+    for (kind, dry_run) in [("secrets", true), ("secrets", false), ("configs", false)] {
+        let path = format!("/waxseal/v1/{kind}/versions");
+        for (name, status) in [("bank_x", 403), ("bank_new", 403), ("shop_new", 200)] {
+            let changes = ["shop_first", name].map(|name| json!({"name": name, "data": "eA=="}));
+            let body = json!({"changes": changes, "create": true, "dry_run": dry_run});
+            let reply = deployer.post(&path, &body).await;
+            assert_eq!(reply.status, status, "{kind} {name}: {}", reply.text);
+            let first = deployer.get(&format!("/{kind}/shop_first")).await;
+            assert_eq!(first.status == 200, status == 200 && !dry_run);
+        }
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn each_record_of_a_request_counts_toward_the_limit() {
     let world = World::new().await;

@@ -164,6 +164,28 @@ impl Api {
         commit::record(with_timeout(self.propose_metered(actor, op), PROPOSAL_TIMED_OUT).await)
     }
 
+    /// Like [`Api::propose`], but returns `None` if the command was refused because another request
+    /// changed its object or took its name first.
+    pub(crate) async fn propose_unless_outdated(
+        &self,
+        actor: Actor,
+        op: Op,
+    ) -> Result<Option<Applied>, ApiError> {
+        let proposing = async {
+            limits::count_records(&op)?;
+            let outcome = self
+                .propose_metered(actor, op)
+                .map(|outcome| match outcome {
+                    Err(ClusterError::Refused(Refusal::Stale | Refusal::NameTaken { .. })) => {
+                        Ok(None)
+                    }
+                    outcome => outcome.map(Some),
+                });
+            with_timeout(outcome, PROPOSAL_TIMED_OUT).await
+        };
+        proposing.await.transpose().map(commit::record).transpose()
+    }
+
     /// Proposes a command. A long audit record counts as several toward the client's rate limit.
     async fn propose_metered(&self, actor: Actor, op: Op) -> Result<Applied, ClusterError> {
         let mut extra = 0;

@@ -191,12 +191,15 @@ pub struct SecretOrigin {
     pub status: RefreshStatus,
 }
 
-/// The generated value or the certificate of a removed secret. A new secret with the same name and
-/// the same kind of driver gets it back.
+/// The value of a removed secret or config. A generated value or a certificate goes to a new secret
+/// with the same name and the same kind of driver. Any other value goes back to its stack.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct RetainedValue {
     pub name: String,
+    pub is_config: bool,
+    /// The stack that the object belonged to. Empty if it had none.
+    pub stack: String,
     pub removed_at: DateTime,
     /// When the value is erased.
     pub retained_until: DateTime,
@@ -224,7 +227,8 @@ pub struct SecretOutcome {
     pub id: String,
     pub name: String,
     /// `created`, `updated`, `unchanged`, `failed`, or `overridden`, which means that the secret
-    /// keeps a rollback or manual update because the store's value hasn't changed.
+    /// keeps a rollback or manual update because the store's value hasn't changed. After its wait,
+    /// the CLI can also report `rolled_back`.
     pub outcome: SyncOutcome,
     /// The current version.
     pub version: u64,
@@ -245,6 +249,7 @@ string_enums! {
         Unchanged = "unchanged",
         Overridden = "overridden",
         Failed = "failed",
+        RolledBack = "rolled_back",
     }
 }
 
@@ -255,6 +260,18 @@ pub struct ImportRequest {
     pub secrets: Vec<ImportedSecret>,
     /// Check everything and report the outcomes, but don't change anything.
     pub dry_run: bool,
+    /// Tries the new data on one task of each service first and rolls it back if a task fails, even
+    /// if the cluster's default or a service's labels say otherwise.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub safe: bool,
+    /// Delivers the new data by replacing tasks, except for jobs and services with the `inplace` or
+    /// `pin` policy.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub replace: bool,
+    /// States that the previous data no longer works, so there is no trial and no automatic
+    /// rollback. Conflicts with `safe`.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub immediate: bool,
 }
 
 /// One secret to create or update.
@@ -274,6 +291,9 @@ pub struct PurgeRequest {
     /// Erases only the retained value, and keeps a secret that has the same name.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub retained_only: bool,
+    /// Erases the retained values of a config instead. It never removes a config.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_config: bool,
 }
 
 /// The public keys for sealing files and for verifying the cluster's logins.

@@ -3,20 +3,32 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::{Base64, DateTime};
+use crate::{Base64, DateTime, sources::SyncOutcome};
 
 /// Changes that are applied atomically.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct VersionsRequest {
     pub changes: Vec<VersionUpdate>,
-    /// Tries the new data on one task of each service first, and rolls it back if a task fails.
+    /// Tries the new data on one task of each service first and rolls it back if a task fails, even
+    /// if the cluster's default or a service's labels say otherwise.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub safe: bool,
     /// Delivers the new data by replacing tasks, except for jobs and services with the `inplace` or
     /// `pin` policy.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub replace: bool,
+    /// States that the previous data no longer works, so there is no trial and no automatic
+    /// rollback. Conflicts with `safe`.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub immediate: bool,
+    /// Creates the objects that don't exist. Every change must have `data`, and ID prefixes don't
+    /// match. Configs are created one by one, after all changes have been checked.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub create: bool,
+    /// Checks everything and reports the outcomes, but doesn't change anything.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub dry_run: bool,
 }
 
 /// How the cluster rolls out new versions of secrets and configs by default.
@@ -48,15 +60,23 @@ pub struct VersionUpdate {
     /// Leaves a task's file unchanged if it may have data that the managers lost in a recovery.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub keep_newer: bool,
+    /// Accepts data that was already rejected, to save a task's value after a recovery.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub allow_rejected: bool,
 }
 
 /// The current version after a change.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct CurrentVersion {
+    /// Empty for an object that a dry run would create.
     pub id: String,
     pub name: String,
+    /// After a dry run, the version before the change.
     pub version: u64,
+    /// `created`, `updated` if another version became current, or `unchanged`. After its wait, the
+    /// CLI can also report `rolled_back`.
+    pub outcome: SyncOutcome,
 }
 
 /// The versions of a secret or config.
@@ -80,6 +100,12 @@ pub struct Versions {
     /// The number of failed tasks that are about to be restarted with the current version, plus
     /// the number of tasks whose exit may still cause the leader to reject that version.
     pub restarting: usize,
+    /// True if the current version has a `problem` that the leader hasn't acted on yet.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub rejection_pending: bool,
+    /// The longest time that a service with pending tasks is configured to spend between two tasks:
+    /// its delays plus its stop grace period.
+    pub delay_secs: u64,
     /// The services and tasks that the current version's rollout skips, with the reasons.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub skipped: Vec<String>,
@@ -101,7 +127,7 @@ pub struct StoredVersion {
     pub problem: String,
     /// True if the version was created with a safe rollout.
     pub safe: bool,
-    /// True if the secret's store has invalidated this value.
+    /// True if the secret's store or an immediate update has invalidated this value.
     pub invalidated: bool,
     /// True if the version is the self-signed certificate that a secret from an ACME source starts
     /// with.

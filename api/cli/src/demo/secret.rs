@@ -112,7 +112,7 @@ pub(super) async fn deliver(
     log.step("Check what the task sees", &command, work).await?;
 
     let data = random_data()?;
-    let args = ["secret", "update", "--safe", SECRET_NAME, "-"];
+    let args = ["secret", "update", SECRET_NAME, "-"];
     let command = format!("head -c 32 /dev/urandom | waxseal {}", args.join(" "));
     let work = async {
         let mut lines = manager.run(&args, &*data).await?;

@@ -32,7 +32,7 @@ pub(super) async fn fill(log: &mut StepLog, manager: &DemoNode) -> Result<(), Fa
             words.extend(["--", "sh", "-c", SCRIPT]);
             manager.run(&words, b"").await?;
         }
-        run("secret update shop_api_key -", "example 2").await?;
+        run("secret update --detach shop_api_key -", "example 2").await?;
         run("user add alice --role viewer", "").await?;
         run("join-token create --quiet --uses 3 --ttl 2h", "").await?;
         Ok(Outcome::line(

@@ -62,6 +62,7 @@ impl Daemon {
         )
         .unwrap();
         fs::write(at("passphrase"), "golden").unwrap();
+        fs::write(at("values.env"), "x2=golden\n").unwrap();
         fs::create_dir(at("backups")).unwrap();
         fs::write(at(OLD_BACKUP), "").unwrap();
         let listener = UnixListener::bind(at("sock")).unwrap();
@@ -180,7 +181,9 @@ fn response(request: &str, command: &str, has_changed: bool) -> Value {
         .replace("/configs", "/secrets");
     let (method, path) = request.split_once(' ').unwrap();
     match (method, path) {
-        ("POST", "/secrets/versions" | "/secrets/refresh") => json!([object("x2")]),
+        ("POST", "/secrets/versions" | "/secrets/refresh" | "/secrets/import") => {
+            json!([object("x2")])
+        }
         ("POST", "/networks/keys/rotate") => json!({"all": true}),
         (_, "/info") => json!({"Swarm": {"LocalNodeState": "inactive", "NodeID": "id-a"}}),
         (_, "/status") => json!({"state": "active", "role": "manager"}),
@@ -200,7 +203,11 @@ fn response(request: &str, command: &str, has_changed: bool) -> Value {
             json!({"autolock": true, "unlock_key": "SWMKEY-1-new", "waiting": 1})
         }
         (_, "/returns") => json!({"nodes": list}),
-        (_, "/secrets/origins") => json!({"retained": list}),
+        (_, "/secrets/origins") => {
+            let is_config = command.starts_with("config");
+            let value = |name| json!({"name": name, "is_config": is_config});
+            json!({"retained": (["x10", "x2", "a"].map(value))})
+        }
         (_, "/stacks/x2/release") => json!({"consequences": ["alice would lose access"]}),
         (_, "/secrets/keys") => {
             let previous = REMOVE_SEALING_KEY.trim_start_matches("--remove ");

@@ -183,6 +183,25 @@ fn detach_skips_the_wait() {
 }
 
 #[test]
+fn a_change_to_a_secret_or_config_waits_by_default_and_prints_json_even_if_that_fails() {
+    let is_rollout = |name: &str| name.starts_with("secret ") || name.starts_with("config ");
+    for (name, args, trigger) in waiting().filter(|(name, ..)| is_rollout(name)) {
+        let line = format!("{name} --format json {args}");
+        let output = Daemon::new(&line, trigger, &[Fault::Status(403)]).run();
+        assert_eq!(output.code, Some(1), "{name}");
+        let unknown = "it is unknown whether the value was rolled back";
+        assert!(output.err.contains(unknown), "{name}: {}", output.err);
+        let result: Value = serde_json::from_str(&output.out).unwrap();
+        assert_eq!(result[0]["name"], "x2", "{name}");
+        // A reader that exits early doesn't turn the failure into a success.
+        let daemon = Daemon::new(&format!("{name} {args}"), trigger, &[Fault::Status(403)]);
+        let closed_pipe = std::io::pipe().unwrap().1;
+        let output = daemon.command().stdout(closed_pipe).output().unwrap();
+        assert_eq!(output.status.code(), Some(1), "{name}");
+    }
+}
+
+#[test]
 fn a_timeout_ends_a_wait_during_an_outage() {
     let faults = [Fault::Status(503); 1000];
     let output = Daemon::new("ca rotate --timeout 300ms", "/rotate", &faults).run();

@@ -11,3 +11,4 @@ mod swarm;
 mod system;
 mod transcripts;
 mod trust;
+mod updates;

@@ -177,6 +177,8 @@ fn bodies(route: &Operation, id: &str) -> Vec<Value> {
         }
         "/waxseal/v1/secrets/versions" | "/waxseal/v1/configs/versions" => vec![
             json!({"changes": [{"name": id, "data": "eg=="}]}),
+            json!({"changes": [{"name": id, "data": "eg=="}], "create": true}),
+            json!({"changes": [{"name": id, "data": "eg=="}], "dry_run": true}),
             json!({"changes": [{"name": id, "rollback": 0}]}),
             json!({"changes": [{"name": id, "rollback": 2}]}),
         ],

@@ -2,6 +2,9 @@
 //! data, rolling back, and showing which version each task has.
 
 mod tasks;
+mod update;
+
+use std::collections::BTreeSet;
 
 use axum::{extract::State, http::StatusCode, response::Response};
 use time::OffsetDateTime;
@@ -11,17 +14,15 @@ use waxseal_api_types::versions::{
 };
 use waxseal_cluster::{
     PayloadId, SAFE_SECRETS_LEVEL, State as ClusterState,
-    access::{Owned, Scope},
-    objects::{
-        ChangeVersions, Config, Meta, Secret, SetSecretRollout, Task, VersionChange, command::Op,
-        version_change::Change,
-    },
+    access::Scope,
+    objects::{Config, Meta, Secret, Service, SetSecretRollout, Task, command::Op},
     plan::{pending_rejection, rollout_status},
-    shell_word,
+    service_name,
 };
-use waxseal_secrets::Kind;
+use waxseal_secrets::{Kind, RolloutPolicy};
 
 use self::tasks::{describe_skipped, name_of, restored_tasks, rollouts, task_version};
+pub(crate) use self::update::Update;
 use crate::{
     http::{
         error::{ApiError, Problem},
@@ -30,8 +31,7 @@ use crate::{
         routes::{Permission, Routes, doc},
         state::ApiState,
     },
-    json::common::{random_bytes, time_text, timestamp_text},
-    waxseal::sources::supply,
+    json::common::{time_text, timestamp_text},
 };
 
 pub(crate) fn routes() -> Routes {
@@ -188,127 +188,24 @@ async fn update(
     Granted(grant): Granted,
     Json(request): Json<VersionsRequest>,
 ) -> Result<Response, Problem> {
-    let bodies = request.changes;
-    if bodies.is_empty() {
-        return Err(ApiError::bad_request(format!("no {kind} was specified")).into());
-    }
-    let has_other = bodies
-        .iter()
-        .any(|update| update.rollback.is_some() || update.keep.is_some());
-    if has_other && (request.safe || request.replace) {
-        let field = if request.safe { "safe" } else { "replace" };
-        return Err(
-            ApiError::bad_request(format!("the {field} field applies only to new data"))
-                .hint("omit it when you set rollback or keep")
-                .into(),
-        );
-    }
-    let mut changes = Vec::with_capacity(bodies.len());
-    for body in bodies {
-        let (object_id, name) = find(&api, &grant.scope, kind, &body.name).await?;
-        let owned = grant.check_name(kind.as_str(), &name);
-        owned.map_err(ApiError::from)?;
-        let change = match (body.data, body.rollback, body.keep, body.generate) {
-            (Some(mut data), None, None, false) => {
-                supply::open_if_sealed(&api, &grant, kind, &name, &mut data.0).await?;
-                Change::Data(data.into_vec())
-            }
-            (None, Some(version), None, false) => Change::Rollback(version),
-            (None, None, Some(keep), false) => Change::Keep(keep),
-            (None, None, None, true) => {
-                Change::Data(regenerate(&api, PayloadId::new(kind, &object_id), &name).await?)
-            }
-            _ => {
-                return Err(ApiError::bad_request(format!(
-                    "{kind} {}: specify exactly one of data, rollback, keep, or generate",
-                    body.name
-                ))
-                .into());
-            }
-        };
-        changes.push(VersionChange {
-            object_id,
-            is_config: kind == Kind::Config,
-            change: Some(change),
-            safe: request.safe,
-            replace: request.replace,
-            keep_newer: body.keep_newer,
-            ..VersionChange::default()
-        });
-    }
-    let op = ChangeVersions {
-        changes,
-        digest_key: random_bytes::<32>()?.into(),
+    let update = Update {
+        kind,
+        grant: &grant,
+        request,
+        is_import: false,
     };
-    let checked = api.read(move |state| {
-        // An older leader would ignore the fields that it doesn't know.
-        let (level, feature) = op.required_level();
-        state.require_level(level, feature)?;
-        state.check_new_versions(&op)?;
-        let ids = op.changes.iter().map(|change| &change.object_id);
-        let named = ids.map(|id| (id.clone(), name_of(state, PayloadId::new(kind, id))));
-        Ok::<_, ApiError>((named.collect::<Vec<_>>(), op))
-    });
-    let (named, op) = checked.await??;
-    let applied = api.propose(actor, Op::ChangeVersions(op)).await?;
-    let mut versions = applied.current_versions;
-    if versions.is_empty() {
-        // A leader below feature level 10 doesn't return the versions.
-        let ids: Vec<String> = named.iter().map(|(id, _)| id.clone()).collect();
-        let read = api.read(move |state| {
-            ids.iter()
-                .map(|id| state.current_version(PayloadId::new(kind, id)))
-                .collect()
-        });
-        versions = read.await?;
-    }
-    let current = named.into_iter().zip(versions);
-    let current = current.map(|((id, name), version)| CurrentVersion { id, name, version });
-    Ok(respond::ok(&current.collect::<Vec<_>>())?)
+    Ok(respond::ok(&update.submit(&api, actor).await?)?)
 }
 
-/// Returns a new value for a generated secret.
-async fn regenerate(
-    api: &ApiState,
-    object: PayloadId<'_>,
-    name: &str,
-) -> Result<Vec<u8>, ApiError> {
-    let kind = object.kind;
-    let settings = api.read(|state| {
-        state
-            .secret(object.id)?
-            .origin
-            .as_ref()?
-            .generated()
-            .copied()
-    });
-    let settings = settings.await?.filter(|_| kind == Kind::Secret);
-    supply::generate(&settings.ok_or_else(|| {
-        ApiError::bad_request(format!("{kind} {name} doesn't use the generate driver")).hint(
-            format!(
-                "to change its value, run `waxseal {kind} update {}`",
-                shell_word(name)
-            ),
-        )
-    })?)
-}
-
-/// Returns the ID and name of a visible secret or config.
-async fn find(
-    api: &ApiState,
-    scope: &Scope,
-    kind: Kind,
-    input: &str,
-) -> Result<(String, String), ApiError> {
+/// Returns the ID of a visible secret or config.
+async fn find(api: &ApiState, scope: &Scope, kind: Kind, input: &str) -> Result<String, ApiError> {
     Ok(match kind {
-        Kind::Secret => {
-            let found = api.find_visible::<Secret>(scope, "secret", input).await?;
-            (found.id.clone(), found.owning_name().to_owned())
-        }
-        Kind::Config => {
-            let found = api.find_visible::<Config>(scope, "config", input).await?;
-            (found.id.clone(), found.owning_name().to_owned())
-        }
+        Kind::Secret => (api.find_visible::<Secret>(scope, "secret", input).await?)
+            .id
+            .clone(),
+        Kind::Config => (api.find_visible::<Config>(scope, "config", input).await?)
+            .id
+            .clone(),
     })
 }
 
@@ -318,7 +215,7 @@ async fn inspect(
     Visible(scope): Visible,
     Id(input): Id,
 ) -> Result<Response, Problem> {
-    let (id, _) = find(&api, &scope, kind, &input).await?;
+    let id = find(&api, &scope, kind, &input).await?;
     let now = api.node.now();
     let versions = api
         .read(move |state| versions(state, &scope, kind, id, now))
@@ -342,10 +239,12 @@ fn versions(
         .versions
         .iter_mut()
         .find(|kept| kept.number == history.current);
+    let mut rejection_pending = false;
     if let Some(current) = current.filter(|current| !current.is_rejected())
         && let Some((problem, cause)) = pending_rejection(state, object)
     {
         (current.problem, current.rejection) = (problem, Some(cause));
+        rejection_pending = true;
     }
     let tasks = state.tasks_with(PayloadId::new(kind, &id));
     let mut tasks: Vec<_> = tasks
@@ -379,7 +278,16 @@ fn versions(
             created_by: kept.created_by,
         });
     let status = rollout_status(state, object, now, |task| scope.sees::<Task>(state, task));
+    let pending = tasks.iter().filter(|task| task.pending);
+    let pending: BTreeSet<&str> = pending.map(|task| task.service.as_str()).collect();
+    let services: BTreeSet<&str> = state.services_using(object).collect();
+    let services = services.into_iter().filter_map(|id| state.service(id));
+    let delays = services
+        .filter(|service| pending.contains(service_name(service)))
+        .map(|service| delay_secs(service));
     Some(Versions {
+        rejection_pending,
+        delay_secs: delays.max().unwrap_or_default(),
         name: name_of(state, PayloadId::new(kind, &id)),
         version: history.current,
         changed_since_recovery: state
@@ -392,6 +300,21 @@ fn versions(
         tasks,
         id,
     })
+}
+
+/// Returns how long a service's own settings can keep a healthy rollout between two tasks.
+fn delay_secs(service: &Service) -> u64 {
+    let spec = service.spec();
+    let labels = spec.annotations().labels.iter();
+    let policy = RolloutPolicy::of_labels(labels.map(|(key, value)| (&**key, &**value)));
+    let update = spec.update.as_ref().and_then(|update| update.delay);
+    let grace = (spec.task.as_ref()).and_then(|task| task.container().stop_grace_period);
+    (update.into_iter().chain(grace))
+        .map(|time| u64::try_from(time.seconds).unwrap_or_default())
+        .fold(
+            policy.unwrap_or_default().delay.as_secs(),
+            u64::saturating_add,
+        )
 }
 
 async fn list_rollouts(

@@ -360,6 +360,8 @@ async fn update(client: &Client, save: &Save<'_>) -> Result<(), Failure> {
         name: save.exported.name.clone(),
         data: Some(save.exported.data.clone()),
         keep_newer: save.keep_newer,
+        // This may be the only copy of a value that worked after the backup was created.
+        allow_rejected: true,
         ..VersionUpdate::default()
     };
     send(client, kind(save.exported.is_config), change).await
@@ -387,6 +389,7 @@ async fn create(client: &Client, value: &UnsavedValue, data: &Base64) -> Result<
         VersionUpdate {
             data,
             keep_newer,
+            allow_rejected: true,
             ..change()
         },
     )

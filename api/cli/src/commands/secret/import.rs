@@ -2,10 +2,9 @@
 
 use std::io::{self, IsTerminal};
 
-use serde_json::Value;
 use waxseal_api_types::{
     Base64,
-    sources::{ImportRequest, ImportedSecret, SecretOutcome, SyncOutcome},
+    sources::{ImportRequest, ImportedSecret, SecretOutcome},
 };
 use waxseal_client::Client;
 use waxseal_secrets::{
@@ -13,11 +12,8 @@ use waxseal_secrets::{
     env_file::{self, EnvFile, EnvFileError},
 };
 
-use crate::{
-    failure::Failure,
-    input,
-    output::{self, Format, decode_response, shown},
-};
+use super::versions::{RolloutArgs, WaitArgs, describe};
+use crate::{failure::Failure, input, output};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
@@ -27,7 +23,10 @@ Examples:
 
 Either all secrets change or none does. Variables with empty values are skipped, and secrets that
 aren't in the file are left alone. Variables such as $HOME are never expanded. If a line is
-ambiguous, the command reports the line number and explains how to quote the value.")]
+ambiguous, the command reports the line number and explains how to quote the value.
+
+As with `waxseal secret update`, the command waits for the tasks, and refuses values that were
+already rejected. If a task fails, all of the changed secrets are rolled back together.")]
 pub(crate) struct ImportArgs {
     /// File with NAME=VALUE lines, or - for standard input
     file: String,
@@ -41,8 +40,10 @@ pub(crate) struct ImportArgs {
     /// differently]
     #[arg(long, value_enum)]
     syntax: Option<Syntax>,
-    #[arg(long, value_enum, default_value_t, help = "Output format")]
-    format: Format,
+    #[command(flatten)]
+    rollout: RolloutArgs,
+    #[command(flatten)]
+    wait: WaitArgs,
 }
 
 #[derive(Clone, Copy, Debug, clap::ValueEnum)]
@@ -76,26 +77,23 @@ pub(super) async fn run(client: &Client, args: ImportArgs) -> Result<(), Failure
     let request = ImportRequest {
         secrets: secrets.collect(),
         dry_run: args.dry_run,
+        safe: args.rollout.safe,
+        replace: args.rollout.replace,
+        immediate: args.rollout.immediate,
     };
-    let raw: Value = client.post("/waxseal/v1/secrets/import", &request).await?;
-    if args.format == Format::Json {
-        return output::json(&raw);
-    }
-    for secret in decode_response::<Vec<SecretOutcome>>(raw)? {
-        let SecretOutcome {
-            name,
-            outcome,
-            version,
-            ..
-        } = secret;
-        output::line(shown(&match outcome {
-            SyncOutcome::Created | SyncOutcome::Updated if args.dry_run => {
-                format!("{name}: would be {outcome}")
-            }
-            _ => format!("{name}: {outcome}, version {version}"),
-        }))?;
-    }
-    Ok(())
+    let mut secrets: Vec<SecretOutcome> =
+        client.post("/waxseal/v1/secrets/import", &request).await?;
+    let steps = async {
+        let line = |it: &SecretOutcome| describe(&it.name, &it.outcome, it.version, args.dry_run);
+        let printed = secrets.iter().map(line).try_for_each(output::line);
+        if args.dry_run {
+            return printed;
+        }
+        let waited = (args.wait).wait_for_secrets(client, &mut secrets, args.rollout);
+        waited.await.and(printed)
+    };
+    let result = args.wait.format.aside(steps).await;
+    result.and(args.wait.format.print(&secrets, || Ok(())))
 }
 
 fn read(args: &ImportArgs) -> Result<EnvFile, Failure> {

@@ -43,7 +43,7 @@ pub(crate) enum Command {
     Create(CreateSecretArgs),
     /// List secrets
     #[command(visible_alias = "list")]
-    Ls(ListSecretsArgs),
+    Ls(ListArgs),
     /// Show secret details; the data is never shown
     Inspect(InspectArgs),
     /// Remove secrets that aren't used by any service
@@ -76,6 +76,9 @@ pub(crate) enum ConfigCommand {
     Inspect(InspectArgs),
     /// Remove configs that aren't used by any service
     #[command(visible_alias = "remove")]
+    #[command(after_help = "\
+If a stack's config doesn't have the data in its file, its versions are retained for 30 days. The
+stack's next deploy continues with them.")]
     Rm(RemoveArgs),
     #[command(flatten)]
     Shared(SharedCommand),
@@ -84,7 +87,7 @@ pub(crate) enum ConfigCommand {
 // These commands have the same flags for secrets and configs.
 #[derive(Debug, Subcommand)]
 pub(crate) enum SharedCommand {
-    /// Update the data of secrets; running tasks receive it without a restart
+    /// Update the data of secrets, and roll it back if a task fails
     Update(UpdateArgs),
     /// List the versions of a secret, newest first
     History(ShowArgs),
@@ -101,7 +104,7 @@ pub(crate) enum SharedCommand {
 /// Adapts the help of a [`SharedCommand`], which describes secrets, to `waxseal config`.
 pub(crate) fn config_help(command: clap::Command) -> clap::Command {
     match command.get_name() {
-        "update" => command.about("Update the data of configs without restarting tasks"),
+        "update" => command.about("Update the data of configs, and roll it back if a task fails"),
         "history" => command.about("List the versions of a config, newest first"),
         "allow" => command.about("Show or change which services may use a config"),
         _ => command,
@@ -141,28 +144,17 @@ pub(crate) struct CreateSecretArgs {
 }
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct ListSecretsArgs {
-    #[command(flatten)]
-    common: ListArgs,
-    /// List the removed secrets whose generated values or ACME certificates are retained
-    #[arg(long, conflicts_with_all = ["filters", "unused_for"])]
-    retained: bool,
-}
-
-#[derive(Debug, clap::Args)]
 #[command(after_help = "\
 When you remove a generated secret, its versions are retained for 30 days, because a volume may
 still need one of them. A new generated secret with the same name gets them back. Certificates from
-an ACME source are retained too.")]
+an ACME source are retained too. So is a stack's secret whose value isn't the one in its file or
+source, and the stack's next deploy continues with it.")]
 pub(crate) struct RemoveSecretsArgs {
     #[command(flatten)]
     common: RemoveArgs,
-    /// Erase generated values and ACME certificates now, even if they're already retained
+    /// Erase the values now instead of retaining them, and erase any that are already retained
     #[arg(long)]
     purge: bool,
-    /// Erase only the retained values, and keep any secrets that have the same names
-    #[arg(long)]
-    retained: bool,
 }
 
 #[derive(Debug, clap::Args)]
@@ -193,6 +185,9 @@ pub(crate) struct ListArgs {
     #[arg(long, value_name = "DURATION", value_parser = flags::duration)]
     #[arg(conflicts_with = "filters")]
     unused_for: Option<std::time::Duration>,
+    /// List the removed objects whose values are retained
+    #[arg(long, conflicts_with_all = ["filters", "unused_for"])]
+    retained: bool,
 }
 
 #[derive(Debug, clap::Args)]
@@ -209,6 +204,9 @@ pub(crate) struct RemoveArgs {
     /// Names, IDs, or ID prefixes
     #[arg(required = true, value_name = "NAME")]
     names: Vec<String>,
+    /// Erase only the retained values, and keep any objects that have the same names
+    #[arg(long)]
+    retained: bool,
     #[arg(long, help = dry_run::HELP)]
     dry_run: bool,
 }
@@ -268,15 +266,10 @@ struct Listed {
 pub(crate) async fn run(client: &Client, command: Command) -> Result<(), Failure> {
     match command {
         Command::Create(args) => create_secret(client, args).await,
-        Command::Ls(args) if args.retained => {
-            origin::list_retained(client, args.common.shown).await
-        }
-        Command::Ls(args) => list(client, SECRET, args.common).await,
+        Command::Ls(args) => list(client, SECRET, args).await,
         Command::Inspect(args) => inspect(client, SECRET, args).await,
-        Command::Rm(args) if args.purge || args.retained => {
-            remove::purge(client, &args.common, args.retained).await
-        }
-        Command::Rm(args) => remove::secrets(client, &args.common).await,
+        Command::Rm(args) if args.purge => remove::purge(client, SECRET, &args.common).await,
+        Command::Rm(args) => remove::run(client, SECRET, &args.common).await,
         Command::Shared(command) => run_shared(client, SECRET, command).await,
         Command::Refresh(args) => refresh::run(client, args).await,
         Command::Regenerate(args) => versions::regenerate(client, args).await,
@@ -291,7 +284,7 @@ pub(crate) async fn run_config(client: &Client, command: ConfigCommand) -> Resul
         ConfigCommand::Create(args) => create(client, CONFIG, args).await,
         ConfigCommand::Ls(args) => list(client, CONFIG, args).await,
         ConfigCommand::Inspect(args) => inspect(client, CONFIG, args).await,
-        ConfigCommand::Rm(args) => remove::configs(client, &args).await,
+        ConfigCommand::Rm(args) => remove::run(client, CONFIG, &args).await,
         ConfigCommand::Shared(command) => run_shared(client, CONFIG, command).await,
     }
 }
@@ -358,6 +351,9 @@ pub(crate) async fn send(
 }
 
 async fn list(client: &Client, kind: Kind, args: ListArgs) -> Result<(), Failure> {
+    if args.retained {
+        return origin::list_retained(client, kind, args.shown).await;
+    }
     if let Some(time) = args.unused_for {
         return list_unused(client, kind, args.shown, time).await;
     }

@@ -5,14 +5,14 @@ use std::{
     time::Duration,
 };
 
-use waxseal_api_types::{
-    sources::{RefreshRequest, SecretOutcome, SyncOutcome},
-    versions::CurrentVersion,
-};
+use waxseal_api_types::sources::{RefreshRequest, SecretOutcome, SyncOutcome};
 use waxseal_client::Client;
 use waxseal_cluster::counted;
 
-use super::{SECRET, origin, versions::WaitArgs};
+use super::{
+    origin,
+    versions::{RolloutArgs, WaitArgs},
+};
 use crate::{
     commands::batch::keep_last,
     failure::Failure,
@@ -30,12 +30,15 @@ const BATCH_SECRETS: usize = 50;
     group = clap::ArgGroup::new("selection").required(true),
     after_help = "\
 Examples:
-  waxseal secret refresh shop_db_password --wait
+  waxseal secret refresh shop_db_password
   waxseal secret refresh --source corp
 
 A secret gets a new version only if its value in the store has changed. Secrets that have the same
 ref option and stack are refreshed together. If a secret can't be read, it keeps its value, and the
 command exits with code 1.
+
+As with `waxseal secret update`, the command waits for the tasks, and a value that makes a task fail
+is rolled back.
 
 For an ACME source, the command orders a certificate if the secret needs one, and waits for the CA."
 )]
@@ -64,8 +67,7 @@ pub(crate) struct RefreshArgs {
 pub(super) async fn run(client: &Client, args: RefreshArgs) -> Result<(), Failure> {
     let (format, mut outcomes) = (args.wait.format, Vec::new());
     let result = format.aside(refresh(client, args, &mut outcomes)).await;
-    format.print(&outcomes, || Ok(()))?;
-    result
+    result.and(format.print(&outcomes, || Ok(())))
 }
 
 async fn refresh(
@@ -81,7 +83,7 @@ async fn refresh(
     // A response includes other secrets with the same reference, which a later batch may list.
     let mut seen = BTreeSet::new();
     let mut postponed: BTreeMap<String, SecretOutcome> = BTreeMap::new();
-    let (mut current, mut failed) = (Vec::new(), 0_usize);
+    let (mut printed, mut failed) = (Ok(()), 0_usize);
     for (index, batch) in names.chunks(BATCH_SECRETS).enumerate() {
         if names.len() > BATCH_SECRETS {
             let (start, total) = (index * BATCH_SECRETS, names.len());
@@ -128,31 +130,20 @@ async fn refresh(
                 failed += usize::from(is_requested);
                 continue;
             }
-            output::line(describe(&outcome))?;
+            printed = printed.and(output::line(describe(&outcome)));
             if !outcome.warning.is_empty() {
                 output::note(shown(&format!("warning: {}", outcome.warning)));
             }
-            let SecretOutcome {
-                id, name, version, ..
-            } = outcome;
-            current.push(CurrentVersion { id, name, version });
         }
     }
-    let mut result = args
-        .wait
-        .wait_if_requested(
-            client,
-            SECRET,
-            &current,
-            super::versions::RolloutArgs::default(),
-        )
-        .await;
+    let waited = (args.wait).wait_for_secrets(client, reported, RolloutArgs::default());
+    let mut result = waited.await;
     if failed > 0 {
         let failure = Failure::refused(format!("failed to refresh {}", counted(failed, "secret")))
             .hint("a secret keeps its last value until a refresh succeeds");
         keep_last(&mut result, failure);
     }
-    result
+    result.and(printed)
 }
 
 /// Waits for an order that outlasted its request. The leader makes each further refresh wait for

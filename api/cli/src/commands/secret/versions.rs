@@ -1,18 +1,19 @@
 //! The `waxseal secret` and `waxseal config` subcommands that manage versions. Each update of the
 //! data creates a version, which running tasks receive without a restart.
 
+mod progress;
 pub(crate) mod restored;
-mod untested;
 mod wait;
 
 use serde_json::{Value, json};
 use waxseal_api_types::{
     Base64,
+    sources::{SecretOutcome, SyncOutcome},
     versions::{
         CurrentVersion, StoredVersion, TaskVersion, VersionUpdate, Versions, VersionsRequest,
     },
 };
-use waxseal_client::{Client, segment};
+use waxseal_client::{Client, Error, segment};
 use waxseal_cluster::counted;
 
 use super::kind::{Kind, SECRET};
@@ -31,15 +32,24 @@ const KEEP_NEWER_HELP: &str = "After a recovery, skip tasks that may have newer 
 #[command(after_help = "\
 To change several objects together, pass NAME=FILE pairs. Either all of them change or none does.
 
-A service's labels control how its tasks get the new data. By default, the file is updated
-inside each running task. Tasks that can't be updated in place are replaced.
+By default, one task of each service tries the new data first, and the data is rolled back if that
+task fails. The file changes inside each running task. If a program read the previous data but
+doesn't read the new data, its task is replaced. A service's labels can change these rules.
 
-Use --safe only while the old data still works, because the other tasks keep it during the trial.
-If a password has already changed on its server, use --wait instead.")]
+The command waits for the result. If it exits with code 1, the error says whether the data was
+rolled back. Data that was already rejected is refused; `rollback --to` delivers it anyway.
+
+The other tasks keep the old data during the trial. If that data no longer works, such as a
+password that has already changed on its server, pass --immediate.")]
 pub(crate) struct UpdateArgs {
     /// A name and a file with the new data (default: - for standard input), or NAME=FILE pairs
     #[arg(required = true, value_name = "NAME [FILE] | NAME=FILE")]
     items: Vec<String>,
+    /// Create the objects that don't exist; ID prefixes then don't match
+    #[arg(long)]
+    create: bool,
+    #[arg(long, help = dry_run::HELP)]
+    dry_run: bool,
     #[command(flatten)]
     rollout: RolloutArgs,
     #[arg(long, help = KEEP_NEWER_HELP)]
@@ -50,14 +60,29 @@ pub(crate) struct UpdateArgs {
 
 #[derive(Clone, Copy, Debug, Default, clap::Args)]
 pub(super) struct RolloutArgs {
-    /// Try one task of each service first, and roll back if a task fails; implies --wait, unless
-    /// you specify --detach
+    /// Try one task of each service first and roll back if a task fails, even if the cluster's
+    /// setting or a service's labels say otherwise
     #[arg(long)]
-    safe: bool,
-    /// Replace tasks instead of updating their files, for programs that read them only at startup;
-    /// skips jobs and services with the inplace or pin policy
+    pub(super) safe: bool,
+    /// The old data no longer works: skip the trial, and never roll back automatically
+    #[arg(long, conflicts_with = "safe")]
+    pub(super) immediate: bool,
+    /// Replace tasks instead of updating their files, without waiting to see whether they read
+    /// them; skips jobs and services with the inplace or pin policy
     #[arg(long)]
-    replace: bool,
+    pub(super) replace: bool,
+}
+
+impl RolloutArgs {
+    fn request(self, changes: Vec<VersionUpdate>) -> VersionsRequest {
+        VersionsRequest {
+            changes,
+            safe: self.safe,
+            replace: self.replace,
+            immediate: self.immediate,
+            ..VersionsRequest::default()
+        }
+    }
 }
 
 #[derive(Debug, clap::Args)]
@@ -76,10 +101,13 @@ pub(crate) struct RollbackArgs {
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-Example: waxseal secret regenerate shop_cookie_key --wait
+Example: waxseal secret regenerate shop_cookie_key
 
 The secrets must use the generate driver. Either all of them change or none does. Only the files in
-your tasks change, so a database that stored the previous password still expects it.")]
+your tasks change, so a database that stored the previous password still expects it.
+
+As with `waxseal secret update`, the command waits for the tasks, and a value that makes a task fail
+is rolled back.")]
 pub(crate) struct RegenerateArgs {
     /// Names or IDs of generated secrets
     #[arg(required = true, value_name = "NAME")]
@@ -91,11 +119,17 @@ pub(crate) struct RegenerateArgs {
 }
 
 #[derive(Debug, clap::Args)]
-#[command(mut_args = WaitFlags::optional(
-    "Wait until all tasks have the update and have been monitored; exit with code 1 if a task \
-     fails or can't receive it",
-    "Maximum time to wait; implies --wait [default: 60s, or as long as a safe rollout needs]",
-))]
+#[command(mut_args = |arg| match arg.get_id().as_str() {
+    "wait" => arg.help(
+        "Wait until the tasks use the data and have been monitored (the default); exit with code 1 \
+         if a task fails or can't receive it",
+    ),
+    "timeout" => arg.help(
+        "Maximum time to wait; a timeout exits with code 1, but doesn't stop the rollout [default: \
+         until 5 minutes pass without progress]",
+    ),
+    _ => arg,
+})]
 pub(super) struct WaitArgs {
     #[command(flatten)]
     pub(super) flags: WaitFlags,
@@ -108,7 +142,8 @@ pub(crate) struct PruneArgs {
     /// Names or IDs
     #[arg(required = true, value_name = "NAME")]
     names: Vec<String>,
-    /// Number of versions to keep, including the current one. Versions that tasks use are also kept
+    /// Number of versions to keep, including the current one. Versions that tasks use, or that a
+    /// service's current or previous spec was deployed with, are also kept
     #[arg(long, value_name = "COUNT")]
     keep: u32,
     #[arg(long, help = dry_run::HELP)]
@@ -136,10 +171,54 @@ pub(crate) async fn update(client: &Client, kind: Kind, args: UpdateArgs) -> Res
             ..VersionUpdate::default()
         });
     }
-    let current = send(client, kind, updates, args.rollout).await?;
+    let request = VersionsRequest {
+        create: args.create,
+        dry_run: args.dry_run,
+        ..args.rollout.request(updates)
+    };
+    let sent = send(client, kind, &request).await;
+    let current = sent.map_err(|error| suggest_create(error, kind, args.create))?;
+    if args.dry_run {
+        return args.wait.format.print(&current, || {
+            let line = |it: &CurrentVersion| describe(&it.name, &it.outcome, it.version, true);
+            current.iter().map(line).try_for_each(output::line)
+        });
+    }
     args.wait
         .print_and_wait(client, kind, current, args.rollout)
         .await
+}
+
+/// Adds `--create` to the hint for a missing object.
+fn suggest_create(error: Error, kind: Kind, creates: bool) -> Failure {
+    let noun = kind.noun;
+    let hint = match &error {
+        Error::Rejected { status, hint, .. } if status.as_u16() == 404 && !creates => {
+            match hint.as_deref().unwrap_or_default() {
+                "" => format!(
+                    "to create it, pass --create; to list the {noun}s, run `waxseal {noun} ls`"
+                ),
+                suggestion => format!("{suggestion} To create a new {noun}, pass --create"),
+            }
+        }
+        _ => return error.into(),
+    };
+    Failure::from(error).hint(hint)
+}
+
+/// Returns the line for an object's outcome.
+pub(super) fn describe(
+    name: &str,
+    outcome: &SyncOutcome,
+    version: u64,
+    is_dry_run: bool,
+) -> String {
+    shown(&match outcome {
+        SyncOutcome::Created | SyncOutcome::Updated if is_dry_run => {
+            format!("{name}: would be {outcome}")
+        }
+        _ => format!("{name}: {outcome}, version {version}"),
+    })
 }
 
 fn pairs(items: &[String], kind: Kind) -> Result<Vec<(&str, &str)>, Failure> {
@@ -181,9 +260,10 @@ pub(crate) async fn rollback(
         keep_newer: args.keep_newer,
         ..VersionUpdate::default()
     });
-    let current = send(client, kind, updates.collect(), RolloutArgs::default()).await?;
+    let rollout = RolloutArgs::default();
+    let current = send(client, kind, &rollout.request(updates.collect())).await?;
     args.wait
-        .print_and_wait(client, kind, current, RolloutArgs::default())
+        .print_and_wait(client, kind, current, rollout)
         .await
 }
 
@@ -193,7 +273,7 @@ pub(crate) async fn regenerate(client: &Client, args: RegenerateArgs) -> Result<
         generate: true,
         ..VersionUpdate::default()
     });
-    let current = send(client, SECRET, updates.collect(), args.rollout).await?;
+    let current = send(client, SECRET, &args.rollout.request(updates.collect())).await?;
     args.wait
         .print_and_wait(client, SECRET, current, args.rollout)
         .await
@@ -213,7 +293,8 @@ pub(crate) async fn prune(client: &Client, kind: Kind, args: PruneArgs) -> Resul
         keep: Some(args.keep),
         ..VersionUpdate::default()
     });
-    send(client, kind, updates.collect(), RolloutArgs::default()).await?;
+    let request = RolloutArgs::default().request(updates.collect());
+    send(client, kind, &request).await?;
     let mut results = Vec::new();
     for Versions {
         id, name, versions, ..
@@ -242,26 +323,35 @@ pub(crate) async fn prune(client: &Client, kind: Kind, args: PruneArgs) -> Resul
                 numbers(versions.iter().filter(is_gone))
             ),
         });
-        let held = left.versions.iter();
-        let held =
-            numbers(held.filter(|version| version.version != left.version && version.tasks > 0));
-        if left.versions.len() > keep && held.is_empty() {
-            output::note(format!(
-                "{}: kept versions that are still needed ({}); if `waxseal node returns` lists a \
-                 waiting node, prune again after it rejoins",
-                shown(&name),
-                numbers(left.versions.iter())
-            ));
-        } else if left.versions.len() > keep {
-            output::note(format!(
-                "{}: kept earlier versions that tasks still hold ({held}); prune again after those \
-                 tasks have the current version",
-                shown(&name)
-            ));
+        for reason in explain_kept(&left, keep) {
+            output::note(format!("{}: {reason}", shown(&name)));
         }
         results.push(json!({"id": id, "name": name, "deleted": deleted}));
     }
     args.format.print(&results, || Ok(()))
+}
+
+/// Explains why more than `keep` versions are left.
+fn explain_kept(left: &Versions, keep: usize) -> Vec<String> {
+    let earlier = (left.versions.iter()).filter(|version| version.version != left.version);
+    let (held, others): (Vec<_>, Vec<_>) = earlier.partition(|version| version.tasks > 0);
+    let mut reasons = Vec::new();
+    if left.versions.len() > keep && !held.is_empty() {
+        reasons.push(format!(
+            "kept earlier versions that tasks still hold ({}); prune again after those tasks have \
+             the current version",
+            numbers(held.into_iter())
+        ));
+    }
+    if others.len() >= keep {
+        reasons.push(format!(
+            "kept earlier versions that are still needed (among {}); a version stays while a \
+             service's current or previous spec was deployed with it, or while `waxseal node \
+             returns` lists a waiting node",
+            numbers(others.into_iter())
+        ));
+    }
+    reasons
 }
 
 /// The managers keep the best rollback targets, which the API doesn't rank. So this lists the
@@ -291,20 +381,10 @@ fn numbers<'a>(versions: impl Iterator<Item = &'a StoredVersion>) -> String {
 async fn send(
     client: &Client,
     kind: Kind,
-    changes: Vec<VersionUpdate>,
-    RolloutArgs { safe, replace }: RolloutArgs,
-) -> Result<Vec<CurrentVersion>, Failure> {
+    request: &VersionsRequest,
+) -> Result<Vec<CurrentVersion>, Error> {
     let path = format!("/waxseal/v1{}/versions", kind.route);
-    Ok(client
-        .post(
-            &path,
-            &VersionsRequest {
-                changes,
-                safe,
-                replace,
-            },
-        )
-        .await?)
+    client.post(&path, request).await
 }
 
 pub(crate) async fn read(client: &Client, kind: Kind, name: &str) -> Result<Value, Failure> {
@@ -336,7 +416,7 @@ pub(crate) async fn history(client: &Client, kind: Kind, args: ShowArgs) -> Resu
             (true, problem) if problem.is_empty() => "current".to_owned(),
             (true, problem) => format!("current; {problem}"),
             (false, problem) if problem.is_empty() && version.invalidated => {
-                "invalidated by its store".to_owned()
+                "invalidated by its store or by --immediate".to_owned()
             }
             (false, problem) => problem,
         };
@@ -400,43 +480,71 @@ fn shown_version(task: &TaskVersion) -> String {
 }
 
 impl WaitArgs {
-    /// Prints the current versions, and waits for the tasks if `--wait` is set.
+    /// Prints the current versions as text before the wait, or as JSON after it.
     async fn print_and_wait(
         self,
         client: &Client,
         kind: Kind,
-        current: Vec<CurrentVersion>,
+        mut current: Vec<CurrentVersion>,
         rollout: RolloutArgs,
     ) -> Result<(), Failure> {
-        self.format.print(&current, || {
-            let line = |version: &CurrentVersion| {
-                format!("{}: version {}", shown(&version.name), version.version)
-            };
-            current.iter().map(line).try_for_each(output::line)
-        })?;
-        let format = self.format;
-        format
-            .aside(self.wait_if_requested(client, kind, &current, rollout))
-            .await
+        let steps = async {
+            let printed = current.iter().try_for_each(|object| {
+                let name = shown(&object.name);
+                output::line(format!("{name}: version {}", object.version))?;
+                if [SyncOutcome::Created, SyncOutcome::Unchanged].contains(&object.outcome) {
+                    output::note(format!("{name}: {}", object.outcome));
+                }
+                Ok(())
+            });
+            let waited = self.wait(client, kind, &mut current, rollout).await;
+            waited.and(printed)
+        };
+        let result = self.format.aside(steps).await;
+        result.and(self.format.print(&current, || Ok(())))
     }
 
-    pub(super) async fn wait_if_requested(
-        self,
+    /// Like [`WaitArgs::wait`], for the secrets of an import or a refresh.
+    pub(super) async fn wait_for_secrets(
+        &self,
         client: &Client,
-        kind: Kind,
-        current: &[CurrentVersion],
+        secrets: &mut [SecretOutcome],
         rollout: RolloutArgs,
     ) -> Result<(), Failure> {
-        if self.flags.is_requested() || rollout.safe && !self.flags.detach {
-            return wait::for_tasks(client, kind, current, self.flags.timeout, rollout).await;
+        let secrets = (secrets.iter_mut()).filter(|secret| secret.outcome != SyncOutcome::Failed);
+        let secrets: Vec<_> = secrets.collect();
+        let mut current = Vec::from_iter(secrets.iter().map(|secret| CurrentVersion {
+            id: secret.id.clone(),
+            name: secret.name.clone(),
+            version: secret.version,
+            outcome: secret.outcome.clone(),
+        }));
+        let result = self.wait(client, SECRET, &mut current, rollout).await;
+        for (secret, object) in secrets.into_iter().zip(current) {
+            (secret.version, secret.outcome) = (object.version, object.outcome);
         }
+        result
+    }
+
+    /// Waits for the tasks unless `--detach` is set, and marks the objects that are rolled back.
+    async fn wait(
+        &self,
+        client: &Client,
+        kind: Kind,
+        current: &mut [CurrentVersion],
+        rollout: RolloutArgs,
+    ) -> Result<(), Failure> {
+        if !self.flags.detach {
+            return wait::for_tasks(client, kind, current, self.flags.timeout).await;
+        }
+        let mut skipped = Vec::new();
         for object in current.iter().filter(|_| rollout.replace) {
             // The update has already succeeded, so if this read fails, only warnings are missing.
-            let found = read(client, kind, &object.id)
-                .await
-                .and_then(decode_response::<Versions>);
-            wait::report_skipped(found.iter().flat_map(|versions| &versions.skipped));
+            let found = read(client, kind, &object.id).await;
+            let found = found.and_then(decode_response::<Versions>);
+            skipped.extend(found.into_iter().flat_map(|versions| versions.skipped));
         }
+        wait::report_warnings(&skipped);
         Ok(())
     }
 }
@@ -450,6 +558,22 @@ mod tests {
         let owned = |(name, file): &(&str, &str)| ((*name).to_owned(), (*file).to_owned());
         let pairs = pairs(&items, SECRET).map_err(|failure| failure.message)?;
         Ok(pairs.iter().map(owned).collect())
+    }
+
+    #[test]
+    fn pruning_explains_the_versions_that_no_task_holds() {
+        let explain = |tasks: &[usize], keep| {
+            let versions = (1..)
+                .zip(tasks)
+                .map(|it| json!({"version": it.0, "tasks": it.1}));
+            let left = json!({"version": tasks.len(), "versions": Vec::from_iter(versions)});
+            explain_kept(&serde_json::from_value(left).unwrap(), keep).join("\n")
+        };
+        assert_eq!(explain(&[0, 3], 2), "");
+        assert!(!explain(&[1, 3], 1).contains("previous spec"));
+        let both = explain(&[0, 1, 3], 1);
+        assert!(both.contains("still hold (2)"), "{both}");
+        assert!(both.contains("(among 1)") && both.contains("previous spec"));
     }
 
     #[test]

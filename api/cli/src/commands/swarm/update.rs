@@ -27,6 +27,7 @@ pub(crate) struct Args {
     #[arg(long, value_name = "POLICY", value_parser = ["off", "nonroot", "any"])]
     native_tasks: Option<String>,
     /// How new versions of secrets and configs reach tasks, unless service labels override it
+    /// [default: safe]
     #[arg(long, value_enum, value_name = "MODE")]
     secret_rollout: Option<Rollout>,
     #[command(flatten)]
@@ -39,9 +40,9 @@ pub(crate) struct Args {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 enum Rollout {
-    /// Update all tasks immediately, and pause after a failure (the default in a new cluster)
+    /// Update all tasks immediately, and pause after a failure
     Immediate,
-    /// Try one task of each service first, and roll back after a failure
+    /// Try one task of each service first, and roll back after a failure (the default)
     Safe,
 }
 

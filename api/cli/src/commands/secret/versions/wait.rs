@@ -1,389 +1,458 @@
-//! `--wait`: prints each task as it receives an update, and fails if any task fails or can't
-//! receive it.
+//! Waits for a rollout, and decides whether it has succeeded or was rolled back.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::{BTreeMap, BTreeSet, VecDeque},
     time::Duration,
 };
 
-use tokio::time::Instant;
-use waxseal_api_types::versions::{CurrentVersion, ReadStatus, TaskVersion, Versions};
+use waxseal_api_types::{
+    sources::SyncOutcome,
+    versions::{CurrentVersion, ReadStatus, TaskVersion, Versions},
+};
 use waxseal_client::Client;
-use waxseal_cluster::{exact_duration, shell_word};
+use waxseal_cluster::shell_word;
 
-use super::{RolloutArgs, read, shown_version, task_note, untested};
+use super::{
+    progress::{Progress, unused_version_warnings},
+    read, task_note,
+};
 use crate::{
-    commands::secret::Kind,
+    commands::secret::{Kind, SECRET},
     failure::{Exit, Failure},
     output::{self, decode_response, shown},
     wait::Wait,
 };
 
-/// How long the leader gets to roll back a safe rollout after a failure.
-const ROLLBACK_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long the leader gets to act on a failure, which covers an election.
+const ROLLBACK_TIMEOUT: Duration = Duration::from_secs(10);
 
-const DEFAULT_TIMEOUT: Duration = Duration::from_secs(60);
-
-/// Without `--timeout`, how long a safe rollout can go without updating or monitoring a task.
+/// Without `--timeout`, how long a rollout can go without progress, apart from configured delays.
 const STALL_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 
-/// Maximum number of tasks per slot whose monitoring is treated as progress. More tasks indicate a
-/// restart loop.
+/// Maximum number of tasks per slot that can make progress. More tasks indicate a restart loop.
 const MAX_TASKS_PER_SLOT: usize = 3;
 
-/// The monitoring time that each task had left when it was last seen, by slot and task ID.
-#[derive(Clone, Default)]
-struct Countdowns(BTreeMap<String, BTreeMap<String, u64>>);
+/// Maximum number of unfinished objects that one poll reads, so that a large import sends about 50
+/// requests per second.
+const OBJECTS_PER_POLL: usize = 10;
 
-impl Countdowns {
-    /// Returns true if a task's monitoring has advanced, which it doesn't while the task starts.
-    fn advance(&mut self, tasks: &[TaskVersion]) -> bool {
+const NOT_ROLLED_BACK: &str = "it was not rolled back";
+
+/// Waits until every task uses these versions and has been monitored. Updates the outcome and the
+/// version of each object that is rolled back.
+pub(super) async fn for_tasks(
+    client: &Client,
+    kind: Kind,
+    objects: &mut [CurrentVersion],
+    timeout: Option<Duration>,
+) -> Result<(), Failure> {
+    // No task can use an object that has just been created.
+    let existing = (objects.iter_mut()).filter(|object| object.outcome != SyncOutcome::Created);
+    let mut objects: Vec<&mut CurrentVersion> = existing.collect();
+    let Some(first) = objects.first() else {
+        return Ok(());
+    };
+    let mut wait = Wait::new("the tasks", timeout.or(Some(STALL_TIMEOUT)))
+        .hint(format!("the rollout continues; {}", ps_hint(kind, first)));
+    wait.outage_exit = Some(Exit::Refused);
+    let wanted: Vec<_> = objects.iter().map(|object| (**object).clone()).collect();
+    let mut watcher = Watcher::new(&wanted, timeout.is_none());
+    if kind == SECRET && wanted.len() > OBJECTS_PER_POLL {
+        watcher.skip_unused(client).await;
+    }
+    let fetch = async |id: &str| read_versions(client, kind, id).await;
+    let ended = (wait.until(async |wait| watcher.poll(&fetch, wait).await)).await;
+    report_warnings(watcher.objects.iter().flat_map(|object| &object.warnings));
+    let (failed, mut failure) = match ended {
+        Ok(Ok(())) => return Ok(()),
+        Ok(Err(failed)) => failed,
+        Err(mut failure) => {
+            failure.message += "; it is unknown whether the value was rolled back";
+            return Err(failure);
+        }
+    };
+    // One failure can roll back all of the objects, including those that no task uses.
+    for (index, found) in after_failure(&fetch, &wanted).await {
+        if index == failed
+            && let Some(Err(latest)) = verdict(&wanted[index], &found, false)
+        {
+            failure = latest;
+        }
+        watcher.objects[index].rolled_back_to = rolled_back_to(&wanted[index], &found);
+    }
+    for (index, (object, watched)) in objects.iter_mut().zip(&watcher.objects).enumerate() {
+        let Some(version) = watched.rolled_back_to else {
+            continue;
+        };
+        (object.outcome, object.version) = (SyncOutcome::RolledBack, version);
+        if index != failed {
+            let name = shown(&object.name);
+            output::note(format!("{name}: rolled back to version {version}"));
+        }
+    }
+    Err(Failure::refused(failure).hint(ps_hint(kind, &wanted[failed])))
+}
+
+pub(super) fn report_warnings<'a>(warnings: impl IntoIterator<Item = &'a String>) {
+    for warning in BTreeSet::from_iter(warnings) {
+        output::note(format!("warning: {}", shown(warning)));
+    }
+}
+
+fn ps_hint(kind: Kind, object: &CurrentVersion) -> String {
+    let (noun, name) = (kind.noun, shell_word(&object.name));
+    format!("run `waxseal {noun} ps {name}` to see which version each task has")
+}
+
+/// Reads an object's versions, without the tasks that a rollout doesn't wait for.
+async fn read_versions(client: &Client, kind: Kind, id: &str) -> Result<Versions, Failure> {
+    let mut found: Versions = decode_response(read(client, kind, id).await?)?;
+    found.tasks.retain(|task| !task.skipped);
+    Ok(found)
+}
+
+/// Follows the rollouts of the objects that one command changed.
+struct Watcher<'a> {
+    objects: Vec<Watched<'a>>,
+    /// The indexes of the objects that have yet to be read or to finish.
+    queue: VecDeque<usize>,
+    polls: usize,
+    progress: Progress,
+    /// The longest configured delay so far, or `None` if the wait has a fixed deadline.
+    delay: Option<Duration>,
+}
+
+struct Watched<'a> {
+    wanted: &'a CurrentVersion,
+    milestones: Milestones,
+    /// The poll that last saw the rollout finished.
+    finished_in: Option<usize>,
+    rolled_back_to: Option<u64>,
+    warnings: Vec<String>,
+}
+
+impl<'a> Watcher<'a> {
+    fn new(wanted: &'a [CurrentVersion], ends_if_stalled: bool) -> Watcher<'a> {
+        let objects = wanted.iter().map(|wanted| Watched {
+            wanted,
+            milestones: Milestones::default(),
+            finished_in: None,
+            rolled_back_to: None,
+            warnings: Vec::new(),
+        });
+        Watcher {
+            objects: objects.collect(),
+            queue: (0..wanted.len()).collect(),
+            polls: 0,
+            progress: Progress::default(),
+            delay: ends_if_stalled.then_some(Duration::ZERO),
+        }
+    }
+
+    /// Finds the secrets without tasks in one request. If that fails, each of them is read instead.
+    async fn skip_unused(&mut self, client: &Client) {
+        if let Ok(rollouts) = client.secret_rollouts().await {
+            let used: BTreeSet<_> = rollouts.iter().map(|rollout| &rollout.id).collect();
+            (self.queue).retain(|index| used.contains(&self.objects[*index].wanted.id));
+        }
+    }
+
+    /// Reads the next objects. A failed rollout is returned as its object's index and a message.
+    async fn poll(
+        &mut self,
+        fetch: &impl AsyncFn(&str) -> Result<Versions, Failure>,
+        wait: &mut Wait,
+    ) -> Result<Option<Result<(), (usize, String)>>, Failure> {
+        self.polls += 1;
+        let mut unfinished = 0;
+        while unfinished < self.queue.len().min(OBJECTS_PER_POLL) {
+            let index = self.queue[0];
+            let found = fetch(&self.objects[index].wanted.id).await?;
+            self.queue.pop_front();
+            match self.observe(index, found, wait) {
+                Some(Err(message)) => return Ok(Some(Err((index, message)))),
+                Some(Ok(())) => self.objects[index].finished_in = Some(self.polls),
+                None => {
+                    self.objects[index].finished_in = None;
+                    self.queue.push_back(index);
+                    unfinished += 1;
+                }
+            }
+            if self.queue.is_empty() {
+                // An object that finished early may have been rolled back since.
+                let is_old = |it: &Watched| it.finished_in.is_some_and(|poll| poll < self.polls);
+                let indexes = 0..self.objects.len();
+                self.queue = indexes.filter(|it| is_old(&self.objects[*it])).collect();
+            }
+        }
+        Ok(self.queue.is_empty().then_some(Ok(())))
+    }
+
+    fn observe(
+        &mut self,
+        index: usize,
+        mut found: Versions,
+        wait: &mut Wait,
+    ) -> Option<Result<(), String>> {
+        let object = &mut self.objects[index];
+        object.rolled_back_to = rolled_back_to(object.wanted, &found);
+        object.warnings.clear();
+        if found.version == object.wanted.version {
+            object.warnings = std::mem::take(&mut found.skipped);
+            let has_advanced = object.milestones.advance(&found);
+            self.progress.print(&found, has_advanced);
+            let delay = Duration::from_secs(found.delay_secs);
+            if let Some(longest) = &mut self.delay
+                && (has_advanced || delay > *longest)
+            {
+                *longest = delay.max(*longest);
+                wait.extend(STALL_TIMEOUT.saturating_add(*longest));
+            }
+        }
+        let verdict = verdict(object.wanted, &found, wait.is_late());
+        if verdict == Some(Ok(())) {
+            let is_new = object.wanted.outcome == SyncOutcome::Updated;
+            (object.warnings).extend(unused_version_warnings(&found, is_new));
+        }
+        verdict
+    }
+}
+
+/// How far each task has come, by slot and task ID.
+#[derive(Default)]
+struct Milestones(BTreeMap<String, BTreeMap<String, Reached>>);
+
+/// The flags are never cleared, so a task that keeps changing its state doesn't extend the wait.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+struct Reached {
+    has_version: bool,
+    is_settled: bool,
+    countdown_secs: u64,
+}
+
+impl Milestones {
+    /// Returns true if a task has received the version or started with it, has stopped being
+    /// pending, or has a countdown that advanced, which it doesn't while the task starts.
+    fn advance(&mut self, found: &Versions) -> bool {
         let mut has_advanced = false;
-        for task in tasks {
+        for task in (found.tasks.iter()).filter(|task| task.version == found.version) {
             let slot = task.name.trim_suffix(&task.id);
             let slot = self.0.entry(slot.to_owned()).or_default();
-            if let Some(secs @ 1..) = task.monitoring_secs
-                && (slot.len() < MAX_TASKS_PER_SLOT || slot.contains_key(&task.id))
-            {
-                has_advanced |= slot.insert(task.id.clone(), secs) != Some(secs);
+            if slot.len() == MAX_TASKS_PER_SLOT && !slot.contains_key(&task.id) {
+                continue;
             }
+            let reached = slot.entry(task.id.clone()).or_default();
+            let before = *reached;
+            reached.has_version = true;
+            reached.is_settled |= !task.pending;
+            if let Some(secs @ 1..) = task.monitoring_secs {
+                reached.countdown_secs = secs;
+            }
+            has_advanced |= *reached != before;
         }
         has_advanced
     }
 }
 
-/// Waits until every task has these versions and has been monitored. A timeout during the
-/// monitoring is a failure only with `--safe`, or if a safe rollout has stalled.
-pub(super) async fn for_tasks(
-    client: &Client,
-    kind: Kind,
+/// A failure is visible just before the leader acts on it. Reads the objects after the leader has
+/// acted, and returns them by index. Omits those that can't be read in time.
+async fn after_failure(
+    fetch: &impl AsyncFn(&str) -> Result<Versions, Failure>,
     wanted: &[CurrentVersion],
-    timeout: Option<Duration>,
-    rollout: RolloutArgs,
-) -> Result<(), Failure> {
-    let hint = |name: &str| {
-        let (noun, name) = (kind.noun, shell_word(name));
-        format!("run `waxseal {noun} ps {name}` to see which version each task has")
-    };
-    let mut seen = vec![(BTreeMap::new(), Countdowns::default()); wanted.len()];
-    let (mut progressed, mut announced_until) = (Instant::now(), Instant::now());
-    let mut is_safe = rollout.safe;
-    let (mut estimated, mut skipped) = (BTreeSet::new(), BTreeSet::new());
-    let default = if is_safe {
-        STALL_TIMEOUT
-    } else {
-        DEFAULT_TIMEOUT
-    };
-    let first = wanted.first().map_or("NAME", |version| &version.name);
-    let mut wait = Wait::new("the tasks", timeout.or(Some(default)))
-        .hint(format!("the rollout continues; {}", hint(first)));
-    wait.outage_exit = Some(Exit::Refused);
-    let ended = wait.until(async |wait| {
-        // A failure can roll back any of the objects, so all of them are checked until the end.
-        let (mut is_done, mut monitoring) = (true, None);
-        let (mut doubts, mut reasons) = (Vec::new(), BTreeSet::new());
-        for (object, (printed, countdowns)) in wanted.iter().zip(&mut seen) {
-            let mut versions: Versions = decode_response(read(client, kind, &object.id).await?)?;
-            versions.tasks.retain(|version| !version.skipped);
-            reasons.extend(std::mem::take(&mut versions.skipped));
-            let mut stored = versions.versions.iter();
-            let turns_safe =
-                !is_safe && stored.any(|version| version.version == object.version && version.safe);
-            is_safe |= turns_safe;
-            print_progress(&versions.tasks, printed)?;
-            warn_about_estimates(&versions.tasks, &mut estimated);
-            if countdowns.advance(&versions.tasks) || turns_safe {
-                progressed = Instant::now();
-                if is_safe && timeout.is_none() {
-                    wait.extend(STALL_TIMEOUT);
-                }
-            }
-            let must_finish = rollout.safe || is_safe && timeout.is_none();
-            match verdict(object, &versions, wait.is_late(), must_finish) {
-                None => {
-                    is_done = false;
-                    monitoring = monitoring.max(monitoring_secs(&versions));
-                }
-                Some(Err(message)) => {
-                    skipped.extend(
-                        reasons
-                            .into_iter()
-                            .filter(|_| versions.version == object.version),
-                    );
-                    return Ok(Some(Err((object, message))));
-                }
-                Some(Ok(())) if monitoring_secs(&versions).is_some() => output::note(format!(
-                    "warning: every task has the new version of {}, but the monitoring period \
-                     hasn't ended",
-                    shown(&object.name)
-                )),
-                Some(Ok(())) if is_safe => {
-                    doubts.extend(untested::messages(kind, &versions, rollout.replace));
-                }
-                Some(Ok(())) => {}
-            }
-        }
-        skipped = reasons;
-        if let Some(secs @ 1..) = monitoring
-            && progressed >= announced_until
-        {
-            let left = Duration::from_secs(secs.min(u32::MAX.into()));
-            let text = exact_duration(left);
-            output::note(format!(
-                "monitoring tasks for failures (up to {text} remaining)"
-            ));
-            announced_until = progressed + left;
-        }
-        if is_done {
-            doubts.into_iter().for_each(output::note);
-        }
-        Ok(is_done.then_some(Ok(())))
-    });
-    let ended = ended.await;
-    report_skipped(&skipped);
-    let Err((object, message)) = ended? else {
-        return Ok(());
-    };
-    let message = after_rollback(client, kind, object)
-        .await
-        .unwrap_or(message);
-    Err(Failure::refused(message).hint(hint(&object.name)))
-}
-
-pub(super) fn report_skipped<'a>(reasons: impl IntoIterator<Item = &'a String>) {
-    for reason in reasons {
-        output::note(format!("warning: {}", shown(reason)));
-    }
-}
-
-/// A failure is visible just before the leader acts on it. Gives the leader a moment to roll back a
-/// safe rollout, and then describes the result.
-async fn after_rollback(client: &Client, kind: Kind, wanted: &CurrentVersion) -> Option<String> {
+) -> BTreeMap<usize, Versions> {
+    let mut latest = BTreeMap::new();
     let wait = Wait::new("the rollback", Some(ROLLBACK_TIMEOUT)).quiet(true);
-    let settled = wait.until(async |wait| {
-        let found: Versions = decode_response(read(client, kind, &wanted.id).await?)?;
-        let mut stored = found.versions.iter();
-        let is_due = stored.any(|version| {
-            version.version == found.version && version.safe && !version.problem.is_empty()
-        });
-        Ok((!is_due || wait.is_late()).then_some(found))
+    let settled = wait.until(async |_| {
+        let mut has_changed = false;
+        for (index, object) in wanted.iter().enumerate() {
+            let found = fetch(&object.id).await?;
+            let version = found.version;
+            has_changed |= found.rejection_pending;
+            let before = latest.insert(index, found);
+            // The rollback may have happened halfway through this pass.
+            has_changed |= before.map_or(object.version, |it| it.version) != version;
+        }
+        Ok((!has_changed).then_some(()))
     });
-    let mut found = settled.await.ok()?;
-    found.tasks.retain(|version| !version.skipped);
-    verdict(wanted, &found, false, false)?.err()
+    // The rollout's own failure is the one to report.
+    let _ = settled.await;
+    latest
 }
 
-fn monitoring_secs(found: &Versions) -> Option<u64> {
-    found
-        .tasks
-        .iter()
-        .filter_map(|task| task.monitoring_secs)
-        .max()
-        .or((found.restarting > 0).then_some(0))
+/// Returns the reason that the wanted version was rejected.
+fn rejection<'a>(wanted: &CurrentVersion, found: &'a Versions) -> Option<&'a str> {
+    let kept = (found.versions.iter()).find(|kept| kept.version == wanted.version)?;
+    Some(kept.problem.as_str()).filter(|problem| !problem.is_empty())
 }
 
-/// Prints each task that is no longer pending, unless the same line was already printed.
-fn print_progress(
-    tasks: &[TaskVersion],
-    printed: &mut BTreeMap<String, String>,
-) -> Result<(), Failure> {
-    for task in tasks.iter().filter(|task| !task.pending) {
-        let line = progress_line(task);
-        if printed.get(&task.id) != Some(&line) {
-            output::line(&line)?;
-            printed.insert(task.id.clone(), line);
+/// Returns the current version if the wanted one was rolled back.
+fn rolled_back_to(wanted: &CurrentVersion, found: &Versions) -> Option<u64> {
+    let is_withdrawn = found.version > wanted.version && rejection(wanted, found).is_some();
+    (found.version < wanted.version || is_withdrawn).then_some(found.version)
+}
+
+/// Returns the result of waiting for one object, or `None` to keep waiting. Every error says
+/// whether the version was rolled back.
+fn verdict(wanted: &CurrentVersion, found: &Versions, is_late: bool) -> Option<Result<(), String>> {
+    let value = format!("version {} of {}", wanted.version, shown(&wanted.name));
+    let current = found.version;
+    let is_unused = found.tasks.is_empty() && found.restarting == 0 && found.failure.is_empty();
+    let rejection = rejection(wanted, found).map(shown);
+    let message = match (rejection, rolled_back_to(wanted, found)) {
+        (Some(problem), Some(_)) => {
+            format!("{value} was rejected: {problem}; rolled back to version {current}")
         }
-    }
-    Ok(())
-}
-
-/// Warns once for each service whose monitoring period may be too short.
-fn warn_about_estimates(tasks: &[TaskVersion], warned: &mut BTreeSet<String>) {
-    for task in tasks {
-        if let Some(problem) = &task.image_problem
-            && warned.insert(task.service.clone())
-        {
-            output::note(format!(
-                "warning: the leader can't read the image of service {}: {}\nIf the image has a \
-                 health check, monitoring may end before the check has time to fail. To prevent \
-                 this, set --health-interval, --health-timeout, and --health-retries on the \
-                 service.",
-                shown(&task.service),
-                shown(problem)
-            ));
+        (Some(problem), None) if found.rejection_pending => {
+            format!("{value} was rejected: {problem}; {NOT_ROLLED_BACK} yet")
         }
-    }
-}
-
-fn progress_line(task: &TaskVersion) -> String {
-    let note = match task_note(task).as_str() {
-        "" => String::new(),
-        note => format!(" ({note})"),
-    };
-    let version = shown_version(task);
-    shown(&format!(
-        "{} on {}: version {version}{note}",
-        task.name, task.node
-    ))
-}
-
-/// Returns the result of waiting for one object, or `None` to keep waiting.
-fn verdict(
-    wanted: &CurrentVersion,
-    found: &Versions,
-    is_late: bool,
-    must_finish: bool,
-) -> Option<Result<(), String>> {
-    let (version, name, current) = (wanted.version, shown(&wanted.name), found.version);
-    let kept = found.versions.iter().find(|kept| kept.version == version);
-    if let Some(kept) = kept.filter(|kept| !kept.problem.is_empty()) {
-        let problem = shown(&kept.problem);
-        let result = if current < version {
-            "rolled back to version"
-        } else {
-            "the current version is"
-        };
-        return Some(Err(format!(
-            "version {version} of {name} was rejected: {problem}; {result} {current}"
-        )));
-    }
-    if current != version {
-        return Some(Err(format!(
-            "version {version} of {name} has been replaced by version {current}"
-        )));
-    }
-    if !found.failure.is_empty() {
-        return Some(Err(format!(
-            "version {version} of {name} is still current, but {}",
+        (Some(problem), None) => format!(
+            "{value} was rejected: {problem}; {NOT_ROLLED_BACK}, so the current version is \
+             {current}"
+        ),
+        (None, Some(_)) => format!("{value} was rolled back to version {current}"),
+        (None, None) if is_unused => return Some(Ok(())),
+        (None, None) if current != wanted.version => {
+            format!("{value} has been replaced by version {current}; {NOT_ROLLED_BACK}")
+        }
+        (None, None) if !found.failure.is_empty() => format!(
+            "{value} is still current, but {}; {NOT_ROLLED_BACK}",
             shown(&found.failure)
-        )));
-    }
-    let is_monitoring = monitoring_secs(found).is_some();
-    if !is_late && (is_monitoring || found.tasks.iter().any(|task| task.pending)) {
+        ),
+        (None, None) => return task_verdict(&value, found, is_late),
+    };
+    Some(Err(message))
+}
+
+/// Like [`verdict`], for a current version that hasn't caused a failure.
+fn task_verdict(value: &str, found: &Versions, is_late: bool) -> Option<Result<(), String>> {
+    let is_busy = |task: &TaskVersion| task.pending || task.monitoring_secs.is_some();
+    let is_running = found.restarting > 0 || found.tasks.iter().any(is_busy);
+    if is_running && !is_late {
         return None;
     }
-    let lacking = found
-        .tasks
-        .iter()
-        .filter(|task| task.pending || !task.problem.is_empty());
-    let lacking: Vec<&TaskVersion> = lacking.collect();
-    let Some(first) = lacking.first() else {
-        if is_monitoring && must_finish {
-            return Some(Err(format!(
-                "timed out while monitoring version {version} of {name}; the rollout continues"
-            )));
-        }
-        return Some(Ok(()));
-    };
-    Some(Err(format!(
-        "version {version} of {name} {} {} of its {} tasks; {}: {}",
-        if first.version == version && first.read == ReadStatus::Unread {
-            "isn't in use by"
-        } else {
-            "is missing from"
-        },
-        lacking.len(),
-        found.tasks.len(),
-        shown(&first.name),
-        shown(&task_note(first)),
-    )))
+    let is_lacking = |task: &&TaskVersion| task.pending || !task.exempt && !task.problem.is_empty();
+    let lacking: Vec<&TaskVersion> = found.tasks.iter().filter(is_lacking).collect();
+    let problem = lacking.first().map(|first| {
+        format!(
+            "{value} {} {} of its {} tasks; {}: {}",
+            if first.version == found.version && first.read != ReadStatus::Read {
+                "isn't in use by"
+            } else {
+                "is missing from"
+            },
+            lacking.len(),
+            found.tasks.len(),
+            shown(&first.name),
+            shown(&task_note(first)),
+        )
+    });
+    let continues = format!("{NOT_ROLLED_BACK}, and the rollout continues");
+    Some(match (problem, is_running) {
+        (None, false) => Ok(()),
+        (Some(problem), false) => Err(format!("{problem}; {NOT_ROLLED_BACK}")),
+        (None, true) => Err(format!("timed out while monitoring {value}; {continues}")),
+        (Some(problem), true) => Err(format!("timed out: {problem}; {continues}")),
+    })
 }
 
 #[cfg(test)]
 mod tests {
+    use std::cell::Cell;
+
     use serde_json::{Value, json};
+    use tokio::time::Instant;
 
     use super::*;
 
-    fn task(version: u64, pending: bool, problem: &str) -> Value {
-        json!({
-            "id": "t1", "name": "web.1", "node": "n1", "version": version, "since": "",
-            "pending": pending, "signal": "", "problem": problem,
-        })
-    }
-
-    /// Returns the outcome of waiting for version 2.
-    fn judge(
-        current: u64,
-        rejected: u64,
-        tasks: &[Value],
-        is_late: bool,
-    ) -> Option<Result<(), String>> {
-        let versions = [1, 2, 3].map(|version| {
-            let problem = if version == rejected { "it failed" } else { "" };
-            json!({ "version": version, "created_at": "", "bytes": 1, "tasks": 0, "problem": problem })
-        });
-        let found = json!({ "version": current, "versions": versions, "tasks": tasks });
-        let wanted = CurrentVersion {
-            id: "s1".into(),
+    fn wanted(id: usize) -> CurrentVersion {
+        CurrentVersion {
+            id: id.to_string(),
             name: "pw".into(),
             version: 2,
-        };
-        verdict(
-            &wanted,
-            &serde_json::from_value(found).unwrap(),
-            is_late,
-            false,
-        )
+            outcome: SyncOutcome::Updated,
+        }
+    }
+
+    fn versions(mut found: Value) -> Versions {
+        if found["version"].is_null() {
+            found["version"] = 2.into();
+        }
+        serde_json::from_value(found).unwrap()
+    }
+
+    fn judge(found: Value, is_late: bool) -> Option<Result<(), String>> {
+        verdict(&wanted(0), &versions(found), is_late)
+    }
+
+    /// Waits without `--timeout`. `respond` gets an ID and the seconds since the start. Returns the
+    /// result and the seconds that the wait took.
+    async fn watch(
+        count: usize,
+        respond: impl Fn(&str, u64) -> Value,
+    ) -> (Result<(), (usize, String)>, u64) {
+        let (wanted, started) = (Vec::from_iter((0..count).map(wanted)), Instant::now());
+        let fetch = async |id: &str| Ok(versions(respond(id, started.elapsed().as_secs())));
+        let mut watcher = Watcher::new(&wanted, true);
+        let wait = Wait::new("the tasks", Some(STALL_TIMEOUT));
+        let ended = wait.until(async |wait| watcher.poll(&fetch, wait).await);
+        (ended.await.unwrap(), started.elapsed().as_secs())
     }
 
     #[test]
-    fn waiting_fails_unless_every_task_has_the_version() {
-        let fails = |verdict: Option<Result<(), String>>, text: &str| {
-            let message = verdict.unwrap().unwrap_err();
-            assert!(message.contains(text), "{message}");
-        };
-        let (done, pending) = (task(2, false, ""), task(1, true, ""));
-        fails(
-            judge(2, 0, &[done.clone(), task(1, false, "pinned")], false),
-            "pinned",
-        );
-        fails(
-            judge(2, 0, std::slice::from_ref(&pending), true),
-            "missing from 1",
-        );
-        fails(
-            judge(1, 2, &[task(1, false, "")], false),
-            "was rejected: it failed",
-        );
-        fails(
-            judge(2, 2, std::slice::from_ref(&done), false),
-            "was rejected",
-        );
-        fails(
-            judge(3, 0, &[task(3, false, "")], false),
-            "replaced by version 3",
-        );
-        assert_eq!(judge(2, 0, &[pending], false), None);
-        // A rollback succeeds even though the version it rolled back from was rejected.
-        assert_eq!(judge(2, 3, &[done], false), Some(Ok(())));
-    }
-
-    #[test]
-    fn only_a_safe_update_fails_if_it_times_out_during_the_monitoring() {
-        let wanted = CurrentVersion {
-            version: 2,
-            ..CurrentVersion::default()
-        };
-        for found in [
-            json!({"version": 2, "tasks": [{"version": 2, "monitoring_secs": 3}]}),
-            json!({"version": 2, "restarting": 1}),
+    fn every_failure_says_whether_the_version_was_rolled_back() {
+        let rejected = json!([{"version": 2, "problem": "it failed"}]);
+        let done = json!([{"version": 2}]);
+        for (found, text) in [
+            (json!({"version": 1, "versions": rejected}), "it failed"),
+            (json!({"version": 1}), "rolled back to version 1"),
+            (json!({"version": 3, "versions": rejected}), "it failed"),
         ] {
-            let mut found: Versions = serde_json::from_value(found).unwrap();
-            assert_eq!(verdict(&wanted, &found, false, false), None);
-            assert_eq!(verdict(&wanted, &found, true, false), Some(Ok(())));
-            assert!(verdict(&wanted, &found, true, true).unwrap().is_err());
-            found.failure = "task web.1 failed".into();
-            assert!(verdict(&wanted, &found, true, false).unwrap().is_err());
+            assert!(rolled_back_to(&wanted(0), &versions(found.clone())).is_some());
+            let message = judge(found, false).unwrap().unwrap_err();
+            assert!(message.contains(text), "{message}");
+            assert!(message.contains("rolled back to version"), "{message}");
+        }
+        for (found, text) in [
+            (json!({"versions": rejected}), "was rejected: it failed"),
+            (
+                json!({"version": 3, "tasks": done}),
+                "replaced by version 3",
+            ),
+            (json!({"failure": "web.1 failed"}), "web.1 failed"),
+            (json!({"tasks": [{"problem": "paused"}]}), "paused"),
+            (json!({"tasks": [{"pending": true}]}), "timed out"),
+            (json!({"tasks": [{"monitoring_secs": 3}]}), "timed out"),
+            (json!({"restarting": 1}), "timed out"),
+        ] {
+            assert_eq!(rolled_back_to(&wanted(0), &versions(found.clone())), None);
+            let is_timeout = text == "timed out";
+            assert_eq!(judge(found.clone(), false).is_none(), is_timeout);
+            let message = judge(found, true).unwrap().unwrap_err();
+            assert!(message.contains(text), "{message}");
+            assert!(message.contains(NOT_ROLLED_BACK), "{message}");
+        }
+    }
+
+    #[test]
+    fn exempt_tasks_and_unused_objects_do_not_fail_the_wait() {
+        for found in [
+            json!({"tasks": [{"version": 1, "exempt": true, "problem": "pinned"}]}),
+            // Another update followed, but no task had to try this version.
+            json!({"version": 3}),
+            // A rollback succeeds even though the version it rolled back from was rejected.
+            json!({"versions": [{"version": 3, "problem": "bad"}], "tasks": [{"version": 2}]}),
+        ] {
+            assert_eq!(judge(found, false), Some(Ok(())));
         }
     }
 
     #[test]
     fn a_task_that_keeps_starting_or_restarting_makes_no_progress() {
-        let mut countdowns = Countdowns::default();
+        let mut milestones = Milestones::default();
         let mut advances = |id: &str, secs: u64| {
-            let task = json!({"id": id, "name": format!("web.1.{id}"), "monitoring_secs": secs});
-            countdowns.advance(&[serde_json::from_value(task).unwrap()])
+            let name = format!("web.1.{id}");
+            let task = json!({"id": id, "name": name, "version": 2, "monitoring_secs": secs});
+            milestones.advance(&versions(json!({"tasks": [task]})))
         };
         assert!(advances("t1", 5));
         assert!(!advances("t1", 5));
@@ -394,9 +463,43 @@ mod tests {
         assert!(!advances("t4", 900) && !advances("t4", 899));
     }
 
-    #[test]
-    fn text_from_nodes_is_escaped() {
-        let task = serde_json::from_value(task(1, false, "a\u{1b}[2Jb\nc")).unwrap();
-        assert!(!progress_line(&task).contains(['\u{1b}', '\n']));
+    #[tokio::test(start_paused = true)]
+    async fn a_slow_rollout_ends_only_if_it_stalls() {
+        // One of three tasks gets the version in each step.
+        let rollout = |step_secs: u64, delay_secs: u64| {
+            watch(1, move |_, secs| {
+                let tasks = [1, 2, 3].map(|slot| {
+                    let is_done = secs >= slot * step_secs;
+                    let version = if is_done { 2 } else { 1 };
+                    json!({"name": slot.to_string(), "version": version, "pending": !is_done})
+                });
+                json!({"tasks": tasks, "delay_secs": delay_secs})
+            })
+        };
+        assert_eq!(rollout(240, 0).await, (Ok(()), 720));
+        assert_eq!(rollout(600, 600).await, (Ok(()), 1800));
+        let (result, secs) = rollout(600, 0).await;
+        assert!(result.unwrap_err().1.starts_with("timed out"));
+        assert_eq!(secs, 300);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn many_objects_are_read_at_a_limited_rate() {
+        let requests = Cell::new(0);
+        let respond = |_: &str, secs| {
+            requests.set(requests.get() + 1);
+            json!({"tasks": [{"pending": secs < 60}]})
+        };
+        assert_eq!(watch(1000, respond).await, (Ok(()), 60));
+        assert_eq!(requests.get(), 60 * 50 + 1000);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_object_that_finished_early_is_checked_again() {
+        let respond = |id: &str, secs| match id {
+            "0" => json!({"version": if secs < 5 { 2 } else { 1 }}),
+            _ => json!({"tasks": [{"pending": secs < 10}]}),
+        };
+        assert_eq!(watch(2, respond).await.0.unwrap_err().0, 0);
     }
 }
