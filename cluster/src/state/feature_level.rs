@@ -255,7 +255,8 @@ impl Op {
             Op::SetNativeLimit(_) => (RELEASE_0_4_LEVEL, "a cluster-wide limit on native tasks"),
             Op::PurgeSecret(op) if op.is_config => (RELEASE_0_6_LEVEL, "purging a config"),
             Op::PurgeSecret(_) => (SOURCES_LEVEL, "purging a secret"),
-            Op::ImportSecrets(_) => (SOURCES_LEVEL, "importing secrets"),
+            Op::ImportSecrets(op) => (op.updated.iter().map(|op| op.required_level()))
+                .fold((SOURCES_LEVEL, "importing secrets"), Ord::max),
             // Only a cluster that was restored from a backup proposes this.
             Op::ApproveRestored(_) => return None,
             // The operations of the first release. Never add to this list.

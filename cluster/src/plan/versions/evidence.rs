@@ -76,7 +76,7 @@ impl Attempt<'_> {
         let (view, task) = (self.view, self.task);
         let is_unread = |it: &Attempt<'_>| view.state.versions().ended_unread(task, it.object.id);
         self.version.is_enforced
-            && task.running_since.is_some()
+            && (task.running_since.is_some() || self.changed_at().is_some())
             && is_unread(self)
             && (view.attempts(task)).all(|other| is_unread(&other) || !other.was_watched())
     }

@@ -19,7 +19,7 @@ use crate::{
     },
     observed_state,
     state::history::FIRST_VERSION,
-    versions::{held_version, last_received_change, stack_of},
+    versions::{awaited_read, held_version, last_received_change, stack_of},
 };
 
 /// How long a client may take to create a stack's services after its secrets.
@@ -201,6 +201,8 @@ impl State {
         self.issued_certificate(self.secret(object.id)?)?;
         let change = last_received_change(self, task, object.id)?;
         let is_unread = self.versions().read_state(task, object.id) == ReadState::Unread;
+        // A task that has never opened the file doesn't use any version.
+        let is_unread = is_unread && awaited_read(task, object.id).is_none_or(|it| it.is_required);
         let last_read = Some(change.last_read).filter(|version| *version != 0);
         (is_unread && change.at.is_some()).then_some(last_read.unwrap_or(change.previous))
     }

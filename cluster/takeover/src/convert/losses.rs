@@ -129,7 +129,7 @@ fn effect(kind: Option<Kind>, field: u32) -> Option<Effect> {
              must leave and join again",
             "",
         ),
-        (Some(Cluster), 320) => Effect::Lost(
+        (Some(Cluster), 320 | 440) => Effect::Lost(
             "safe-rollouts",
             "Docker can't update a secret or config, so the default for safe rollouts is dropped",
             "",
@@ -157,7 +157,9 @@ fn effect(kind: Option<Kind>, field: u32) -> Option<Effect> {
         }
         (Some(Secret | Config), 280) | (Some(Secret), 320..=322 | 380) => Effect::None,
         (Some(Secret | Config), 190) | (Some(Secret), 300) => Effect::Checked,
-        (Some(Service), 200 | 320 | 321 | 332 | 333) | (Some(Network), 100 | 101) => Effect::None,
+        (Some(Service), 200 | 320 | 321 | 332 | 333 | 440..=442) | (Some(Network), 100 | 101) => {
+            Effect::None
+        }
         // Docker allocates the networks of a task that has no node yet.
         (Some(Task), 11 | 160 | 170 | 190 | 360 | 370) => Effect::None,
         (Some(Task), 290 | 300) => Effect::Checked,
