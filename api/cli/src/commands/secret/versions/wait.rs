@@ -196,7 +196,6 @@ impl<'a> Watcher<'a> {
     ) -> Option<Result<(), String>> {
         let object = &mut self.objects[index];
         object.rolled_back_to = rolled_back_to(object.wanted, &found);
-        object.warnings.clear();
         if found.version == object.wanted.version {
             object.warnings = std::mem::take(&mut found.skipped);
             let has_advanced = object.milestones.advance(&found);
