@@ -32,7 +32,7 @@ fn containers_see_new_versions_of_a_secret() -> Result<()> {
         say(engine, &format!("pause {}", container.id))?;
         let data = lines("three", 10);
         node.cli
-            .ok_with_input(&["secret", "update", "key", "-"], &data)?;
+            .ok_with_input(&["secret", "update", "--detach", "key", "-"], &data)?;
         eventually("the node reports the paused container", SOON, || {
             let listed = say(&node.cli, "secret ps key")?;
             ensure!(listed.contains("paused"), "{listed}");
@@ -118,8 +118,10 @@ fn checks_that_passed_before_a_program_read_its_value_dont_excuse_a_failure() ->
         let (node, docker) = (&swarm.managers.nodes[0], swarm.docker());
         docker.ok_with_input(&["secret", "create", "pw", "-"], b"right")?;
         let flags = "--secret pw --network host --replicas 2 --stop-signal KILL \
-                     --health-interval 500ms --health-timeout 1h --health-cmd=:";
+                     --health-interval 500ms --health-timeout 1h --health-cmd=: \
+                     --label waxseal.secrets=inplace";
         // The program reads its file only when it's told to, and then looks for the given word.
+        // Its policy keeps it from being replaced in the meantime.
         // Without that word, it fails after several more checks have passed.
         let script = "cd /dev/shm; while busybox sleep 0.2; do for word in *; do \
                       [ -e $word ] || continue; busybox rm $word; \

@@ -16,7 +16,6 @@ services:
     command: [sh, -c, "echo $$(cat /run/secrets/pw /app.conf); grep -qv typo /app.conf && exec sleep 1000"]
     deploy:
       restart_policy: {delay: 2s}
-      labels: {waxseal.secrets.failure-action: rollback, waxseal.secrets.monitor: 1m}
     stop_signal: KILL
     networks: [host]
     secrets: [pw]
@@ -51,13 +50,10 @@ fn a_deploy_follows_changed_files_and_keeps_rotations() -> Result<()> {
         // 1. Two changed files replace the task once.
         deploy("b", "2")?;
         has_said(&node.docker, "s_web", &["a1", "b2"])?;
-        // 2. A manual rotation happens in place, and survives pruning and the next deploy.
+        // 2. A manual rotation survives pruning and the next deploy.
+        let rotate = ["secret", "update", "--replace", "s_pw", "-"];
+        node.cli.ok_with_input(&rotate, b"rotated")?;
         let tasks = running(&node.docker, "s_web")?;
-        // The timeout ends the monitoring period early.
-        node.cli.ok_with_input(
-            &["secret", "update", "--wait", "--timeout=10s", "s_pw", "-"],
-            b"rotated",
-        )?;
         node.cli.ok(&["secret", "prune", "--keep=1", "s_pw"])?;
         deploy("b", "2")?;
         let history = node.cli.ok(&["secret", "history", "s_pw"])?;
@@ -73,10 +69,16 @@ fn a_deploy_follows_changed_files_and_keeps_rotations() -> Result<()> {
         );
         // 3. A changed file takes precedence again.
         deploy("c", "2")?;
-        has_said(&node.docker, "s_web", &["a1", "b2", "c2"])?;
+        has_said(&node.docker, "s_web", &["a1", "b2", "c2", "rotated2"])?;
+        // The data is the same, so this command only waits for the trial.
+        (node.cli).ok_with_input(&["secret", "update", "s_pw", "-"], b"c")?;
         // 4. A bad file rolls back the entire deploy. Fixing that file delivers the other one too.
         deploy("d", "typo")?;
-        has_said(&node.docker, "s_web", &["a1", "b2", "c2", "c2", "dtypo"])?;
+        has_said(
+            &node.docker,
+            "s_web",
+            &["a1", "b2", "c2", "c2", "dtypo", "rotated2"],
+        )?;
         deploy("d", "3")?;
         eventually("both files arrive", SOON, || {
             let said = node.docker.ok(&["service", "logs", "--raw", "s_web"])?;
@@ -128,7 +130,6 @@ fn safe_deploys(mode: &str, policy: &str) -> Result<()> {
         let worker = scene.waxseal("worker")?;
         worker.join(&node.worker_token()?, &node.remote())?;
         let worker_id = worker.docker.ok_line("info --format {{.Swarm.NodeID}}")?;
-        node.cli.ok_line("swarm update --secret-rollout safe")?;
         let stack = scene.dir().join("stack.yml").display().to_string();
         fs::write(
             &stack,

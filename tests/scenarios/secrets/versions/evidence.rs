@@ -29,9 +29,7 @@ fn replace_catches_a_typo_within_the_services_update_monitor() -> Result<()> {
         let fixed = ["--label=waxseal.secrets=inplace"];
         create(docker, "fixed", &fixed, "exec sleep 1000")?;
         let (before, kept) = (started(docker, "web", 3)?, started(docker, "fixed", 1)?);
-        // The typo passes as long as nothing reads it.
-        cli.ok_with_input(&["secret", "update", "--safe", "key", "-"], b"typo")?;
-        let replace = ["secret", "update", "--safe", "--replace", "key", "-"];
+        let replace = ["secret", "update", "--replace", "key", "-"];
         let said = cli.fails_with_input(&replace, b"typo")?;
         for expected in [
             "exit (7)",
@@ -106,7 +104,10 @@ fn a_failed_replace_doesnt_roll_back_to_a_value_that_nothing_has_read() -> Resul
         let script = "grep -q good /run/secrets/key && exec sleep 1000";
         create(docker, "web", &["--replicas=2"], script)?;
         started(docker, "web", 2)?;
-        cli.ok_with_input(&["secret", "update", "--safe", "key", "-"], b"typo")?;
+        // With this policy, the typo passes because nothing reads it.
+        docker.ok_line("service update -d --label-add waxseal.secrets=inplace web")?;
+        cli.ok_with_input(&["secret", "update", "key", "-"], b"typo")?;
+        docker.ok_line("service update -d --label-rm waxseal.secrets web")?;
         let replace = ["secret", "update", "--safe", "--replace", "key", "-"];
         let said = cli.fails_with_input(&replace, b"another typo")?;
         ensure!(said.contains("rolled back to version 1"), "{said}");

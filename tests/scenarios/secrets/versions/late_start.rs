@@ -34,7 +34,7 @@ fn a_stock_engine_starts_a_task_with_its_recorded_config() -> Result<()> {
                 );
                 Ok(())
             })?;
-            cli.ok_with_input(&["config", "update", "conf", "-"], b"new")
+            cli.ok_with_input(&["config", "update", "--detach", "conf", "-"], b"new")
         })();
         engine.signal(Signal::CONT)?;
         changed?;

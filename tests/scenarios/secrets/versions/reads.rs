@@ -1,4 +1,4 @@
-//! Tests that nodes report which values tasks have read, and that `--safe` warns about unread ones.
+//! Tests that nodes report which values tasks have read, and that updates warn about unread ones.
 
 use std::collections::BTreeMap;
 
@@ -19,6 +19,7 @@ fn create_services(docker: &Cli, flags: &str, image: &str) -> Result<()> {
     let template = ["config", "create", "--template-driver=golang", "url", "-"];
     docker.ok_with_input(&template, b"db://{{ secret \"key\" }}")?;
     let signal = "--label=waxseal.secrets.signal=HUP";
+    let in_place = "--label=waxseal.secrets=inplace";
     let reload = format!("trap '{READ_KEY}' HUP; {IDLE}");
     let variable = "--label=waxseal.env.KEY=key";
     let (url, read_url) = (
@@ -29,11 +30,15 @@ fn create_services(docker: &Cli, flags: &str, image: &str) -> Result<()> {
         ("never", "", IDLE),
         (
             "startup",
-            "",
+            in_place,
             &format!("busybox sleep 1; {READ_KEY}; {IDLE}"),
         ),
         ("signal", signal, &reload),
-        ("opener", "", &format!("exec 3</run/secrets/key; {IDLE}")),
+        (
+            "opener",
+            in_place,
+            &format!("exec 3</run/secrets/key; {IDLE}"),
+        ),
         ("template", url, read_url),
         ("variable", variable, IDLE),
     ] {
@@ -61,22 +66,21 @@ fn shows(cli: &Cli, secret: &str, expected: &[(&str, &str)]) -> Result<()> {
     })
 }
 
-fn safe_update_warns(cli: &Cli) -> Result<()> {
-    let said = cli.run_with_input(&["secret", "update", "--safe", "key", "-"], b"typo")?;
+fn update_warns(cli: &Cli) -> Result<()> {
+    let said = cli.run_with_input(&["secret", "update", "key", "-"], b"typo")?;
     let err = said.err();
     ensure!(said.code == 0, "{said:?}");
     for expected in [
         "warning: service never hasn't read version 2 of key",
         "warning: service startup hasn't read version 2 of key",
-        "can't tell whether service opener has read",
-        "but another service has read it",
-        "restart a service only if it needs the new value",
     ] {
         ensure!(err.contains(expected), "{err}");
     }
-    ensure!(!err.contains("--replace"), "{err}");
     for tested in ["signal", "template", "variable"] {
-        ensure!(!err.contains(&format!("service {tested}")), "{err}");
+        ensure!(
+            !err.contains(&format!("warning: service {tested}")),
+            "{err}"
+        );
     }
     Ok(())
 }
@@ -99,7 +103,7 @@ fn native_tasks_show_which_values_they_have_read() -> Result<()> {
         ];
         shows(&node.cli, "key", &at_start)?;
         // 2. An update compares the files of `other`, which isn't a read by the task.
-        safe_update_warns(&node.cli)?;
+        update_warns(&node.cli)?;
         let unread = at_start.map(|(service, _)| (service, "no"));
         shows(&node.cli, "other", &unread)?;
         let table = node.cli.ok_line("secret ps other")?;
@@ -115,7 +119,7 @@ fn native_tasks_show_which_values_they_have_read() -> Result<()> {
         update(&node.cli, "key", b"three")?;
         let updated = [("never", "no"), ("startup", "no"), ("signal", "yes")];
         shows(&node.cli, "key", &updated)?;
-        shows(&node.cli, "other", &[("never", "unknown")])?;
+        shows(&node.cli, "other", &[("startup", "unknown")])?;
         node.docker.ok_line("swarm leave --force").map(drop)
     })
 }
@@ -128,7 +132,7 @@ fn unprivileged_containers_show_which_values_they_have_read() -> Result<()> {
         create_services(swarm.docker(), "--user 1000 --read-only", "bb:1")?;
         let cli = &swarm.managers.nodes[0].cli;
         shows(cli, "key", &[("startup", "yes"), ("variable", "yes")])?;
-        safe_update_warns(cli)?;
+        update_warns(cli)?;
         update(cli, "other", b"two")?;
         shows(cli, "other", &[("never", "no"), ("template", "no")])?;
         shows(cli, "key", &[("never", "no"), ("signal", "yes")])?;

@@ -9,6 +9,7 @@ use super::{SOON, create, has_said, running};
 const PICKY: &str =
     "echo ready; while grep -q good /run/secrets/key; do sleep 0.1; done; sleep 1; exit 7";
 const SAFE: [&str; 5] = ["secret", "update", "--safe", "key", "-"];
+const DETACH: [&str; 5] = ["secret", "update", "--detach", "key", "-"];
 
 fn survivors(docker: &Cli, before: &[String]) -> Result<usize> {
     Ok(running(docker, "web")?
@@ -50,9 +51,7 @@ fn a_bad_value_stops_one_native_task() -> Result<()> {
             ensure!(survivors(&node.docker, &tasks)? == 2);
         }
         // 2. The cluster's default needs no client, and continues after a restart.
-        node.cli.ok_line("swarm update --secret-rollout safe")?;
-        node.cli
-            .ok_with_input(&["secret", "update", "key", "-"], b"worst")?;
+        node.cli.ok_with_input(&DETACH, b"worst")?;
         node.restart()?;
         node.reaches("active")?;
         eventually("the value is rolled back", SOON, || {
@@ -70,15 +69,10 @@ fn a_bad_value_stops_one_native_task() -> Result<()> {
         // 3. Without a safe rollout, `--wait` still reports the failure.
         node.cli
             .ok_line("swarm update --secret-rollout immediate")?;
-        node.docker
-            .ok_line("service update -d --label-add waxseal.secrets.monitor=1m web")?;
-        node.cli.ok_with_input(
-            &["secret", "update", "--wait", "--timeout=10s", "key", "-"],
-            b"still good",
-        )?;
         let said = node
             .cli
-            .fails_with_input(&["secret", "update", "--wait", "key", "-"], b"bad")?;
+            .fails_with_input(&["secret", "update", "--wait", "key", "-"], b"bad again")?;
+        ensure!(said.contains("not rolled back"), "{said}");
         ensure!(said.contains("failed with this version"), "{said}");
         node.docker.ok_line("swarm leave --force").map(drop)
     })
@@ -102,8 +96,7 @@ fn a_safe_rollout_waits_for_the_health_check_of_the_image() -> Result<()> {
         )?;
         let tasks = three_tasks(docker)?;
         let cli = &swarm.managers.nodes[0].cli;
-        cli.ok_line("swarm update --secret-rollout safe")?;
-        cli.ok_with_input(&["secret", "update", "key", "-"], b"bad")?;
+        cli.ok_with_input(&DETACH, b"bad")?;
         eventually("the value is rolled back", 2 * SOON, || {
             let history = cli.ok_line("secret history key")?;
             ensure!(
@@ -129,7 +122,7 @@ fn a_safe_rollout_waits_for_the_health_check_of_the_image() -> Result<()> {
             "service update -d --no-resolve-image --label-add waxseal.secrets=rolling web",
         )?;
         three_tasks(docker)?;
-        cli.ok_with_input(&["secret", "update", "key", "-"], b"good too")?;
+        cli.ok_with_input(&DETACH, b"good too")?;
         eventually("the node reports the health check", SOON, || {
             let tasks: Vec<TaskVersion> =
                 serde_json::from_str(&cli.ok_line("secret ps --format json key")?)?;
