@@ -6,7 +6,10 @@
 
 use std::fmt;
 
-use super::{ServiceView, delivery_state::is_update_paused};
+use super::{
+    ServiceView,
+    delivery_state::{is_replaced, is_update_paused},
+};
 use crate::{
     PayloadId, State, held_version, is_final,
     objects::{
@@ -16,7 +19,11 @@ use crate::{
         update_config::Order,
     },
     observed_state,
-    plan::{scheduler::obstacle::fits_successor, task::exited_on_its_own},
+    plan::{
+        outcome::{Outcome, outcome},
+        scheduler::obstacle::fits_successor,
+        task::exited_on_its_own,
+    },
     versions::{awaited_read, lacks_read, objects_of},
 };
 
@@ -63,8 +70,8 @@ pub fn is_exempt(state: &State, task: &Task) -> bool {
 }
 
 /// Returns the node that a slot's new task must run on, if a rollout has disturbed the slot. `old`
-/// is the new task's predecessor.
-pub(super) fn kept_node<'t>(view: &ServiceView<'_>, old: &'t Task) -> Option<&'t str> {
+/// is the new task's predecessor, and `last` is the slot's latest task.
+pub(super) fn kept_node<'t>(view: &ServiceView<'_>, old: &'t Task, last: &Task) -> Option<&'t str> {
     let keeps_node = old.contents().keeps_node;
     let has_failed_in_rollout = || {
         view.attempts(old).any(|attempt| {
@@ -73,10 +80,15 @@ pub(super) fn kept_node<'t>(view: &ServiceView<'_>, old: &'t Task) -> Option<&'t
                 && (keeps_node || attempt.changed_at().is_some())
         })
     };
-    let stays = view.needs_restart(old)
-        || keeps_node && old.running_since.is_none()
-        || exited_on_its_own(old) && has_failed_in_rollout();
-    (stays && view.has_current_spec(old) && fits_successor(view.state, old, false))
+    // A task that can't get its files in any other way moves if its node can't start tasks.
+    let is_node_broken = outcome(last) == Outcome::Lost;
+    let stays = if is_final(old) {
+        exited_on_its_own(old) && has_failed_in_rollout()
+    } else {
+        view.needs_restart(old) || is_replaced(view.state, view.service, old) && !is_node_broken
+    };
+    let overlaps = !is_final(old) && starts_first(view.service);
+    (stays && view.has_current_spec(old) && fits_successor(view.state, old, overlaps))
         .then_some(&old.node_id)
 }
 

@@ -31,14 +31,14 @@ use crate::{
 /// first.
 pub(crate) fn inherit(state: &State, service: &Service, slot: &[&Task], new: &mut Task) {
     let runs = |task: &&&Task| is_wanted(task) && observed_state(task) == TaskState::Running;
-    let Some(old) = slot.iter().find(runs).or(slot.last()) else {
-        return;
-    };
+    let Some(last) = slot.last() else { return };
+    let old = slot.iter().find(runs).unwrap_or(last);
     let view = ServiceView::new(state, service);
     new.contents = inherited_versions(&view, old, new);
     // A replica that keeps failing may have a broken node.
     let is_failing = is_final(old) && new.contents().failures.is_some();
-    if let Some(node_id) = kept_node(&view, old).filter(|_| new.node_id.is_empty() && !is_failing) {
+    let is_free = new.node_id.is_empty() && state.enforces_versions() && !is_failing;
+    if let Some(node_id) = kept_node(&view, old, last).filter(|_| is_free) {
         node_id.clone_into(&mut new.node_id);
         new.contents.get_or_insert_default().keeps_node = true;
     }

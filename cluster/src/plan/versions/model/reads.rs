@@ -5,8 +5,8 @@
 //!    reads the secret uses the new value.
 //! 2. A bad value stops at most one replica of each service. If no program rereads its file, it
 //!    stops one replica in the whole cluster, unless the author asked to replace tasks.
-//! 3. A task is replaced only if its program wouldn't get the value otherwise, and then on the same
-//!    node.
+//! 3. A task is replaced only if its program wouldn't get the value otherwise, or if the author
+//!    asked for that. The replacement runs on the same node.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -190,7 +190,7 @@ fn check(
         let after = tasks(&simulation, name);
         let kept = before.iter().filter(|(slot, task)| after[slot] == **task);
         let least = match program {
-            _ if replaces => continue,
+            _ if replaces => 0,
             Program::NeverReads => 3,
             _ if is_bad => 2,
             Program::RereadsAfter(_) => 3,
