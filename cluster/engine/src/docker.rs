@@ -476,8 +476,24 @@ impl DockerSocket {
             "label": ["com.docker.swarm.task.id"],
             "event": ["pause", "unpause", "rename"],
         });
+        self.next_event(&filters, "").await
+    }
+
+    /// Waits until the engine has created a task's container, unless that happened so long ago that
+    /// the engine has forgotten the event. Returns `None` if the subscription ends first.
+    pub(crate) async fn wait_for_container(&self, task_id: &str) -> Option<()> {
+        let label = format!("com.docker.swarm.task.id={task_id}");
+        let filters = serde_json::json!({"label": [label], "event": ["create"]});
+        self.next_event(&filters, "&since=1").await?.await
+    }
+
+    async fn next_event(
+        &self,
+        filters: &serde_json::Value,
+        query: &str,
+    ) -> Option<impl Future<Output = Option<()>> + use<>> {
         let filters = serde_urlencoded::to_string([("filters", filters.to_string())]).ok()?;
-        let path = format!("/events?{filters}");
+        let path = format!("/events?{filters}{query}");
         let response = self.send(Method::GET, &path, Bytes::new()).await.ok();
         let mut events = response
             .filter(|response| response.status().is_success())?

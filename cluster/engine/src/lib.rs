@@ -344,11 +344,16 @@ impl Gate {
     }
 
     /// Returns a path to the directory where the engine puts a task's secrets and configs when it
-    /// starts the task's container.
+    /// starts the task's container. Waits until the engine has created that container.
     pub async fn files_directory(&self, task: &Task) -> Option<std::path::PathBuf> {
         let data_root = self.context.status.borrow().data_root.clone()?;
         let name = waxseal_cluster::task_name(task);
-        self.context.docker.files_directory(&data_root, &name).await
+        let docker = &self.context.docker;
+        if let Some(directory) = docker.files_directory(&data_root, &name).await {
+            return Some(directory);
+        }
+        docker.wait_for_container(&task.id).await?;
+        docker.files_directory(&data_root, &name).await
     }
 
     /// Sets the receiver for container statuses.

@@ -18,8 +18,8 @@ mod syscalls;
 mod view;
 
 pub use change::{
-    Access, ChangeError, FileOrigin, FileWatch, NewContent, ReadTracker, Rewrites, WatchError,
-    change_files, differing_files, read_file, watch_files, watch_problem,
+    Access, ChangeError, FileOrigin, FileWatch, NewContent, Opens, ReadTracker, Rewrites,
+    WatchError, change_files, differing_files, read_file, watch_files, watch_problem,
 };
 pub use error::MountError;
 pub use files::files_tmpfs::{FilesTmpfs, MAX_FILES};

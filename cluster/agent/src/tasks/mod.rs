@@ -1,5 +1,6 @@
 //! Runs the tasks that are assigned to this node, as host processes or as containers.
 
+mod container_start;
 pub(crate) mod containers;
 pub(crate) mod generic_resources;
 mod health_checks;

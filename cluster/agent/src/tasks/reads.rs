@@ -1,32 +1,25 @@
 //! Turns the evidence about a task's files into a report on which values the task has read.
 
-use std::{collections::BTreeMap, pin::pin, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeMap,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+};
 
 use parking_lot::Mutex;
-use tokio::{
-    sync::watch,
-    task::spawn_blocking,
-    time::{sleep, timeout},
-};
+use tokio::sync::watch;
 use tracing::{info, warn};
 use waxseal_cluster::{
     PayloadId,
     objects::{ReadState, Task, TaskState, ValueRead, VersionReport},
-    task_name, variables,
+    variables,
     versions::objects_of,
 };
-use waxseal_engine::ContainerState;
-use waxseal_mount::{Access, ReadTracker, Rewrites, StartLine};
+use waxseal_mount::{Access, ReadTracker, Rewrites};
 
 use crate::{context::AgentContext, tasks::templates::Expander};
-
-/// How often to look for a starting container's files. An engine needs tens of milliseconds
-/// between writing them and creating the container's process.
-const FILES_INTERVAL: Duration = Duration::from_millis(4);
-/// How often to check whether a container has started with files that the daemon can't see.
-const STARTED_INTERVAL: Duration = Duration::from_secs(1);
-/// How long to follow a container's start, which can be slow if many containers start together.
-const START_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The tracker that a task's driver and its updater share.
 #[derive(Clone)]
@@ -36,6 +29,8 @@ pub(crate) struct SharedTracker {
     pub(crate) changes: watch::Sender<()>,
     /// The values that the tracker's evidence is about. Empty while that is uncertain.
     watched: Arc<Mutex<Vec<HeldValue>>>,
+    /// False while a container's watches may have come too late to see its first reads.
+    is_verified: Arc<AtomicBool>,
 }
 
 impl SharedTracker {
@@ -50,13 +45,26 @@ impl SharedTracker {
             tracker,
             changes,
             watched: Arc::default(),
+            is_verified: Arc::new(AtomicBool::new(true)),
         }
+    }
+
+    pub(super) fn set_verified(&self, is_verified: bool) {
+        self.is_verified.store(is_verified, Ordering::SeqCst);
+        self.changes.send_replace(());
+    }
+
+    fn is_verified(&self) -> bool {
+        self.is_verified.load(Ordering::SeqCst)
     }
 
     /// Updates the reads for the last status of a task that has exited. The managers take an unread
     /// value as proof that it didn't cause the exit, so this doesn't rely on any earlier result.
     pub(crate) fn finish(&self, reads: &mut Vec<ValueRead>) {
         reads.retain(|read| read.state() == ReadState::Read);
+        if !self.is_verified() {
+            return;
+        }
         for value in self.watched.lock().iter().filter(|it| !it.is_variable) {
             let is_same = |read: &ValueRead| read.object_id == value.id;
             if !(reads.iter()).any(|read| is_same(read) && read.version == value.version) {
@@ -177,7 +185,6 @@ pub(super) struct TaskReads {
     evidence: BTreeMap<String, Evidence>,
     /// False if an earlier daemon may have changed the task's files.
     has_seen_start: bool,
-    has_looked: bool,
     has_warned: bool,
 }
 
@@ -198,7 +205,6 @@ impl TaskReads {
             shared,
             evidence,
             has_seen_start: task.status().state() < TaskState::Starting,
-            has_looked: false,
             has_warned: false,
         }
     }
@@ -212,78 +218,14 @@ impl TaskReads {
         self.shared.watched.lock().clear();
     }
 
-    /// Tries to watch a starting container's files before its program runs. The engine can't be
-    /// made to wait, so this checks afterward whether it was early enough. Returns false if there
-    /// was nothing to do. `is_idle` allows this to begin before the engine reports the start.
-    pub(super) async fn watch_container(
-        &mut self,
-        context: &AgentContext,
-        task: &Task,
-        is_idle: bool,
-    ) -> bool {
-        let is_due = match context.reports.state(task) {
-            TaskState::Ready => is_idle && task.desired_state() == TaskState::Running,
-            state => state == TaskState::Starting,
-        };
-        let can_watch = context.facts.is_root && context.containers.is_container(task);
-        if self.has_looked || !can_watch || !is_due {
-            return false;
-        }
-        self.has_looked = true;
-        self.suspend();
-        let watching = timeout(START_TIMEOUT, self.watch_before_start(context, task));
-        if watching.await != Ok(Some(true)) {
-            self.tracker().doubt();
-        }
-        true
-    }
-
-    /// Returns `Some(true)` if the watches have seen everything that the container's program did.
-    async fn watch_before_start(&self, context: &AgentContext, task: &Task) -> Option<bool> {
-        let (containers, name) = (&context.containers, task_name(task));
-        let directory = containers.gate.as_ref()?.files_directory(task).await?;
-        let mut started = pin!(async {
-            sleep(STARTED_INTERVAL).await;
-            while let Ok(ContainerState::Stopped) = containers.state(&name).await {
-                sleep(STARTED_INTERVAL).await;
-            }
-        });
-        let mut line = loop {
-            let (tracker, path) = (Arc::clone(self.tracker()), directory.clone());
-            let watch = move || tracker.watch_directory(&path).map(|()| StartLine::now());
-            if let Ok(line) = spawn_blocking(watch).await.ok()? {
-                break line;
-            }
-            tokio::select! {
-                () = &mut started => return None,
-                () = sleep(FILES_INTERVAL) => {}
-            }
-            if context.reports.state(task) > TaskState::Starting {
-                return None;
-            }
-        };
-        // The engine responds once the container has started. Before Linux 6.5, runc seems to open
-        // the files when it mounts them.
-        let mut inspection = pin!(containers.state(&name));
-        loop {
-            tokio::select! {
-                biased;
-                state = &mut inspection => return match state {
-                    Ok(ContainerState::Running { pid, .. }) => Some(line.precedes_program(pid)),
-                    _ => None,
-                },
-                () = sleep(FILES_INTERVAL) => {}
-            }
-            if self.tracker().forget_opens() {
-                line = spawn_blocking(StartLine::now).await.ok()?;
-            }
-        }
+    fn is_running(&self, context: &AgentContext, task: &Task) -> bool {
+        context.reports.state(task) == TaskState::Running && self.shared.is_verified()
     }
 
     /// Returns true if the task is running with files that the kernel refused to watch, or that
     /// haven't been found and may still be unread. Logs each refusal once.
     pub(super) fn lacks_watches(&mut self, context: &AgentContext, task: &Task) -> bool {
-        if !context.facts.is_root || context.reports.state(task) != TaskState::Running {
+        if !context.facts.is_root || !self.is_running(context, task) {
             return false;
         }
         let error = self.tracker().error();
@@ -336,7 +278,7 @@ impl TaskReads {
         }
         let values = HeldValue::list(context, task, to);
         self.shared.watched.lock().clone_from(&values);
-        if context.reports.state(task) != TaskState::Running {
+        if !self.is_running(context, task) {
             return first_reads;
         }
         let tracker = &self.shared.tracker;

@@ -30,6 +30,7 @@ use waxseal_wire::assignments::AssignedSet;
 use crate::{
     context::AgentContext,
     tasks::{
+        container_start::watch_container,
         health_checks::PassedChecks,
         native::{
             executor::TaskProcess,
@@ -102,6 +103,7 @@ pub(crate) async fn deliver_versions(context: Arc<AgentContext>, mut assigned: A
                 context: Arc::clone(&context),
                 permits: Arc::clone(&permits),
                 task_id: id.clone(),
+                start: watch_container(&context, &task, &shared),
                 reads: TaskReads::new(shared, &task, &report),
                 sent: report.clone(),
                 report,
@@ -127,6 +129,8 @@ struct TaskUpdater {
     /// The last report sent to the managers, so that a persistent problem is reported only once.
     sent: VersionReport,
     reads: TaskReads,
+    /// Watches a new container's files until the container has started.
+    start: Option<AbortOnDropHandle<()>>,
     /// Held by the thread that works on the files, even after it has timed out.
     files_lock: Arc<Mutex<()>>,
     failing_since: Option<Instant>,
@@ -159,10 +163,6 @@ impl TaskUpdater {
                 .and_then(|set| set.tasks.get(&self.task_id).cloned());
             let mut retry = None;
             if let Some(task) = task {
-                let is_idle = self.report.due(&task).is_none();
-                if (self.reads.watch_container(&self.context, &task, is_idle)).await {
-                    last_seen = None;
-                }
                 if let Some(work) = self.report.due(&task) {
                     self.checks = None;
                     let outcome = self.attempt(&task, work, &assigned).await;
@@ -370,6 +370,10 @@ impl TaskUpdater {
         }
         let (process, files_of, health_check_millis) =
             task_main_process(&self.context, task, status).await?;
+        if let Some(start) = self.start.take() {
+            // The files must not change before it's known what their watches have missed.
+            let _ = start.await;
+        }
         self.report.health_check_millis = health_check_millis;
         let mut data = ordered_data(task, assigned)?;
         let files = render_task_files(&self.context, task, &data, files_of)?;

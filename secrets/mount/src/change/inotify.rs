@@ -107,16 +107,18 @@ impl FileWatch {
         self.update(|watch| watch.raise(Access::Possible));
     }
 
-    /// Forgets any opens, unless the file was also read. Returns true if there were some.
-    pub(super) fn forget_opens(&self) -> bool {
-        let forget = |watch: &mut Watch| {
-            let has_opens = watch.access == Access::Possible && watch.opens < MAX_OPENS;
-            if has_opens {
-                watch.access = Access::Never;
+    pub(super) fn opens(&self) -> u32 {
+        self.update(|watch| watch.opens).unwrap_or(0)
+    }
+
+    /// Forgets the opens if there have been exactly this many, and nothing else is known.
+    pub(super) fn forget_opens(&self, count: u32) {
+        self.update(|watch| {
+            let is_complete = (1..MAX_OPENS).contains(&count) && watch.opens == count;
+            if is_complete && watch.access == Access::Possible {
+                (watch.access, watch.opens) = (Access::Never, 0);
             }
-            has_opens
-        };
-        self.update(forget).unwrap_or(false)
+        });
     }
 
     /// Sets the events that the daemon is about to cause.
@@ -237,6 +239,7 @@ impl Inotify {
             if kind.contains(ReadFlags::QUEUE_OVERFLOW) {
                 for watch in watches.values_mut() {
                     watch.raise(Access::Possible);
+                    watch.opens = watch.opens.saturating_add(1);
                 }
             }
             let Some(watch) = watches.get_mut(&event.wd()) else {
@@ -256,7 +259,7 @@ impl Inotify {
                 _ if is_open => {
                     watch.raise(Access::Possible);
                     watch.opens += 1;
-                    if watch.opens == MAX_OPENS {
+                    if watch.opens >= MAX_OPENS {
                         self.stop(event.wd());
                     }
                 }

@@ -43,7 +43,7 @@ use namespace::{HomeNamespace, Namespace};
 use native::NativeTmpfs;
 use own_file::VerifiedFile;
 pub use read::read_file;
-pub use reads::{ReadTracker, Rewrites};
+pub use reads::{Opens, ReadTracker, Rewrites};
 
 /// How long to wait for leases. A reader in a tight loop delays them by a few milliseconds.
 const LEASE_TIMEOUT: Duration = Duration::from_secs(2);

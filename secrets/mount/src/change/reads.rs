@@ -34,6 +34,10 @@ pub struct Rewrites {
     pub opened: u64,
 }
 
+/// How often each of a task's files had been opened at one moment.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Opens(HashMap<u64, u32>);
+
 struct TrackedFile {
     name: String,
     /// Absent only while it is being replaced.
@@ -104,12 +108,20 @@ impl ReadTracker {
         self.each_watch(FileWatch::doubt);
     }
 
-    /// Forgets the opens that a container's runtime has caused so far, and returns true if there
-    /// were any. Call [`doubt`](Self::doubt) unless the program started after this returned.
-    pub fn forget_opens(&self) -> bool {
-        let mut has_opens = false;
-        self.each_watch(|watch| has_opens |= watch.forget_opens());
-        has_opens
+    /// Returns the opens up to this moment.
+    pub fn opens(&self) -> Opens {
+        let files = lock(&self.files);
+        let counts = (files.iter()).filter_map(|(id, it)| Some((*id, it.watch.as_ref()?.opens())));
+        Opens(counts.filter(|(_, count)| *count > 0).collect())
+    }
+
+    /// Forgets opens that preceded the task's program, for each file that has had no other access.
+    pub fn forget_opens(&self, opens: &Opens) {
+        for (id, file) in &*lock(&self.files) {
+            if let Some((watch, count)) = file.watch.as_ref().zip(opens.0.get(id)) {
+                watch.forget_opens(*count);
+            }
+        }
     }
 
     /// Watches the files in the directory where an engine prepares a container's secrets and
@@ -331,14 +343,19 @@ mod tests {
     }
 
     #[test]
-    fn opens_can_be_forgotten_but_reads_cannot() {
+    fn only_the_opens_before_a_program_can_be_forgotten() {
         let (file, reads) = watched();
-        assert!(!reads.forget_opens());
-        drop(file.open(OFlags::RDONLY).unwrap());
-        assert!(reads.forget_opens());
+        let open = || {
+            drop(file.open(OFlags::RDONLY).unwrap());
+            reads.opens()
+        };
+        let (earlier, all) = (open(), open());
+        reads.forget_opens(&earlier);
+        assert_eq!(reads.access("a"), Access::Possible);
+        reads.forget_opens(&all);
         assert_eq!(reads.access("a"), Access::Never);
         reads.look_up(|| read(&file));
-        assert!(!reads.forget_opens());
+        reads.forget_opens(&reads.opens());
         assert_eq!(reads.access("a"), Access::Read);
     }
 
