@@ -11,6 +11,7 @@ mod cluster;
 mod containers;
 mod expirations;
 mod gather;
+mod identities;
 mod local;
 mod managers;
 mod nodes;
@@ -111,6 +112,7 @@ pub(crate) fn diagnose(inputs: &Inputs, state: Option<&State>) -> Findings {
         secrets::check(inputs, state, &mut all);
         sources::check(inputs, state, &mut all);
         certificates::check(inputs, state, &mut all);
+        identities::check(inputs, state, &mut all);
         expirations::check(inputs, state, &mut all);
         if inputs.request.production {
             production::check(inputs, state, &mut all);

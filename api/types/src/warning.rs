@@ -281,6 +281,8 @@ pub enum WarningCode {
     UnlockKeyUndelivered,
     /// A node has reached an inotify limit, so it can't tell whether tasks read their files.
     ReadDetectionOff,
+    /// A task hasn't read its renewed certificate, and won't be replaced before the old one expires.
+    IdentityUnread,
     /// A newer daemon sent a code that this client doesn't know.
     #[default]
     #[serde(other)]
@@ -482,6 +484,7 @@ mod tests {
         (WarningCode::DiskFilling, "disk_filling"),
         (WarningCode::UnlockKeyUndelivered, "unlock_key_undelivered"),
         (WarningCode::ReadDetectionOff, "read_detection_off"),
+        (WarningCode::IdentityUnread, "identity_unread"),
         (WarningCode::Unknown, "unknown"),
     ];
 

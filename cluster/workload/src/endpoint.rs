@@ -5,7 +5,7 @@ use std::{
     io,
     os::{fd::AsRawFd, unix::fs::PermissionsExt},
     path::{Path, PathBuf},
-    sync::Arc,
+    sync::{Arc, Weak},
     time::Duration,
 };
 
@@ -40,6 +40,7 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_secs(1);
 #[must_use = "the endpoint stops when it is dropped"]
 pub struct Endpoint {
     _stop: DropGuard,
+    streams: Weak<()>,
 }
 
 impl Endpoint {
@@ -61,13 +62,22 @@ impl Endpoint {
         let stopped = CancellationToken::new();
         let service = Arc::new(Service::new(held, tokens, clock, stopped.clone()));
         let stop = stopped.clone().drop_guard();
+        let streams = Arc::downgrade(&service.streams);
         tokio::spawn(async move {
             tokio::select! {
                 () = stopped.cancelled() => {}
                 () = accept(listener, service) => {}
             }
         });
-        Ok(Endpoint { _stop: stop })
+        Ok(Endpoint {
+            _stop: stop,
+            streams,
+        })
+    }
+
+    /// Returns true if a client is waiting for updates on a stream.
+    pub fn has_streams(&self) -> bool {
+        self.streams.strong_count() > 1
     }
 }
 

@@ -45,6 +45,8 @@ pub(crate) struct Service {
     clock: Arc<dyn Clock>,
     /// Canceled when the endpoint is dropped.
     pub(crate) stopped: CancellationToken,
+    /// Each open stream holds another reference.
+    pub(crate) streams: Arc<()>,
 }
 
 impl Service {
@@ -59,6 +61,7 @@ impl Service {
             tokens: TokenCache::new(signer, Arc::clone(&clock)),
             clock,
             stopped,
+            streams: Arc::default(),
         }
     }
 
@@ -101,15 +104,16 @@ impl Service {
 
     /// Streams a message immediately, and again whenever it changes.
     fn watch(&self, _: proto::StreamRequest, message: fn(&Held) -> Bytes) -> Response {
-        let state = (self.held.clone(), self.stopped.clone(), Vec::new());
-        let messages = stream::unfold(state, move |(mut held, stopped, sent)| async move {
+        let open = Arc::clone(&self.streams);
+        let state = (self.held.clone(), self.stopped.clone(), Vec::new(), open);
+        let messages = stream::unfold(state, move |(mut held, stopped, sent, open)| async move {
             while !stopped.is_cancelled() {
                 let current = held.borrow_and_update().clone();
                 // Compare digests, so that the stream doesn't keep a copy of the key.
                 let bytes = message(&current);
                 let hash = digest(&SHA256, &bytes).as_ref().to_vec();
                 if hash != sent {
-                    return Some((bytes, (held, stopped, hash)));
+                    return Some((bytes, (held, stopped, hash, open)));
                 }
                 drop((current, bytes));
                 if stopped.run_until_cancelled(held.changed()).await?.is_err() {

@@ -6,6 +6,7 @@ mod isolation;
 mod kills;
 mod lifecycle;
 mod mutual_tls;
+mod reads;
 mod vault;
 mod workload;
 

@@ -375,6 +375,9 @@ pub(super) fn entry(code: Code) -> Entry {
         Code::IdentitiesExpiring => (Critical, Admin, "identity status",
             "A service certificate needs renewal",
             "bring back the nodes that run those tasks, or replace the tasks"),
+        Code::IdentityUnread => (Warning, Admin, "", "A task keeps using an old certificate",
+            "replace the task with waxseal service update --force SERVICE, and make its program \
+             reload the certificate"),
         Code::IdentitiesNotYetValid => (Critical, Admin, "identity status",
             "A service certificate isn't valid yet",
             "correct the managers' clocks, and then run waxseal identity renew SERVICE"),

@@ -6,7 +6,11 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use tokio::{sync::Notify, time};
+use prost_types::Timestamp;
+use tokio::{
+    sync::Notify,
+    time::{self, Instant},
+};
 use tonic::{Code, Status};
 use waxseal_cluster::{
     objects::{ReadState, Task, TaskState, TaskStatus, VersionReport},
@@ -27,6 +31,8 @@ const BATCH_SIZE: usize = 256;
 const COALESCE_DELAY: Duration = Duration::from_millis(20);
 /// How long a report on reads waits for another status, so that both need only one Raft write.
 const READS_DELAY: Duration = Duration::from_millis(60);
+/// How often to repeat that an identity is stale. Managers ignore that below feature level 19.
+const STALE_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The latest status of each running or finished task on this node, and which are still unsent.
 #[derive(Default)]
@@ -43,6 +49,8 @@ struct ReportState {
     /// The latest report on updates to each task's secret and config files.
     versions: BTreeMap<String, VersionReport>,
     trackers: BTreeMap<String, SharedTracker>,
+    /// Each [`TaskStatus::stale_identity_expiry`] that is set, and when it was last reported.
+    stale_identities: BTreeMap<String, (Timestamp, Instant)>,
 }
 
 impl StatusReceiver for Reports {
@@ -70,6 +78,7 @@ impl StatusReceiver for Reports {
         let mut kept = self.kept.lock();
         kept.last.remove(task_id);
         kept.unsent.remove(task_id);
+        kept.stale_identities.remove(task_id);
         kept.versions.remove(task_id);
         kept.trackers.remove(task_id);
     }
@@ -122,6 +131,24 @@ impl Reports {
         self.set_versions(task_id, report);
         self.kept.lock().unsent.insert(task_id.to_owned());
         self.changed.notify_one();
+    }
+
+    /// Sets or clears a running task's [`TaskStatus::stale_identity_expiry`]. Returns true if the
+    /// value has changed.
+    pub(crate) fn report_stale_identity(&self, task_id: &str, expiry: Option<Timestamp>) -> bool {
+        let mut kept = self.kept.lock();
+        let known = kept.stale_identities.get(task_id);
+        let is_changed = known.map(|known| known.0) != expiry;
+        if is_changed || known.is_some_and(|known| known.1.elapsed() >= STALE_INTERVAL) {
+            let stale = &mut kept.stale_identities;
+            match expiry {
+                Some(expiry) => stale.insert(task_id.to_owned(), (expiry, Instant::now())),
+                None => stale.remove(task_id),
+            };
+            kept.unsent.insert(task_id.to_owned());
+            self.changed.notify_one();
+        }
+        is_changed
     }
 
     pub(crate) fn last(&self, task_id: &str) -> Option<TaskStatus> {
@@ -189,6 +216,9 @@ impl Reports {
         {
             if let Some(mut status) = kept.last.get(&task_id).cloned() {
                 status.contents = kept.versions.get(&task_id).cloned().map(Box::new);
+                status.stale_identity_expiry = (kept.stale_identities.get(&task_id))
+                    .filter(|_| status.state() == TaskState::Running)
+                    .map(|known| known.0);
                 if status.state() > TaskState::Running
                     && let Some(tracker) = kept.trackers.get(&task_id)
                 {

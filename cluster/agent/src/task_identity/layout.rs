@@ -31,7 +31,9 @@ pub(super) const SLOTS: u64 = 8;
 /// The link to the current slot.
 const CURRENT: &str = "..data";
 const ROOTS: &str = "ca.crt";
+const CHAIN: &str = "tls.crt";
 const COMBINED: &str = "tls.pem";
+const KEYSTORE: &str = "keystore.p12";
 /// Maximum size of a file that is read back. Real files have a few KiB.
 const MAX_FILE_BYTES: u64 = 1 << 20;
 
@@ -103,6 +105,13 @@ impl Layout {
         Some((record, svid.and_then(|pem| Svid::from_pem(&pem).ok())))
     }
 
+    /// Returns the existing files of a revision that contain the task's certificate.
+    pub(super) fn certificate_files(&self, revision: u64) -> Vec<PathBuf> {
+        let slot = self.files.join(slot_name(revision));
+        let paths = [CHAIN, COMBINED, KEYSTORE].map(|name| slot.join(name));
+        paths.into_iter().filter(|path| path.exists()).collect()
+    }
+
     /// Returns the steps that create the directories. They're never used for a task that has files.
     pub(super) fn create(&self) -> Vec<Step> {
         vec![
@@ -133,12 +142,12 @@ impl Layout {
         let Contents { svid, bundle, .. } = contents;
         let secret = |pem: Zeroizing<String>| Zeroizing::new(pem.as_bytes().to_vec());
         let mut files = vec![
-            ("tls.crt", svid.chain_pem().into_bytes().into(), None),
+            (CHAIN, svid.chain_pem().into_bytes().into(), None),
             ("tls.key", secret(svid.key_pem()), record.access),
             (COMBINED, secret(svid.combined_pem()), record.access),
         ];
         if contents.pkcs12 {
-            files.push(("keystore.p12", svid.keystore()?, record.access));
+            files.push((KEYSTORE, svid.keystore()?, record.access));
             files.push(("truststore.p12", bundle.truststore()?.into(), None));
         }
         let slot = self.files.join(slot_name(record.revision));

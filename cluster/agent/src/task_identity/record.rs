@@ -38,6 +38,20 @@ pub(super) struct Record {
     pub(super) bundle: Option<IdentityView>,
     #[prost(message, optional, boxed, tag = "10")]
     pub(super) pending_signal: Option<Box<PendingSignal>>,
+    /// Absent in a record from Waxseal 0.5 or earlier.
+    #[prost(message, optional, tag = "11")]
+    pub(super) reads: Option<Reads>,
+}
+
+/// What a task has done with the files that contain its certificates.
+#[derive(Clone, Copy, PartialEq, Message)]
+pub(super) struct Reads {
+    /// The last certificate that the task may have read.
+    #[prost(message, optional, tag = "1")]
+    pub(super) last: Option<Lease>,
+    /// True once the task has run long enough to have read a certificate at startup.
+    #[prost(bool, tag = "2")]
+    pub(super) has_started: bool,
 }
 
 /// The owner and mode of a task's keys and tokens, with the host's IDs.
@@ -189,7 +203,15 @@ mod tests {
                 name: "HUP".to_owned(),
                 confirmed: Some(HeldIdentity::default()),
             })),
+            reads: None,
         };
         assert_eq!(Record::parse(FORMAT_1), Some(expected));
+
+        let with_reads = [FORMAT_1, b"\x5a\x04\x0a\x00\x10\x01"].concat();
+        let reads = Reads {
+            last: Some(Lease::default()),
+            has_started: true,
+        };
+        assert_eq!(Record::parse(&with_reads).unwrap().reads, Some(reads));
     }
 }

@@ -12,6 +12,7 @@ use std::{
 };
 
 use parking_lot::Mutex;
+use time::OffsetDateTime;
 use tokio::{
     sync::watch,
     time::{Instant, sleep},
@@ -29,6 +30,7 @@ use waxseal_workload::{Endpoint, Held};
 use super::{
     change::{Change, Delivery, Placement, WriteError},
     layout::{Layout, apply},
+    reads::{CertificateWatch, after_gap},
     record::{Moment, Record},
     summary::{IdentitySummary, summarize},
     tokens::{Leader, TaskTokens},
@@ -71,6 +73,9 @@ struct Entry {
     endpoint: Option<Endpoint>,
     /// When the current revision was written, until the earlier revisions are pruned.
     switched_at: Option<Instant>,
+    reads: CertificateWatch,
+    /// True if the log says that the files aren't watched.
+    has_warned: bool,
 }
 
 impl TaskIdentities {
@@ -229,10 +234,17 @@ impl TaskIdentities {
         if is_first {
             ramfs::mount(&self.root, ramfs::Contents::Identities).map_err(WriteError::Mount)?;
         }
-        let delivered = apply(&change.steps).map_err(WriteError::Files);
+        // The last step makes a new slot visible, so the watches can't miss a read.
+        let (before, last) = change.steps.split_at(change.steps.len().saturating_sub(1));
+        let delivered = apply(before).map_err(WriteError::Files);
         let delivered = delivered.and_then(|()| {
             let entry = table.entries.entry(task.id.clone());
             let entry = entry.or_insert_with(|| Entry::new(Record::default()));
+            if is_first || is_switch {
+                let files = layout.certificate_files(change.record.revision);
+                entry.reads.add(&change.record, files, self.now());
+            }
+            apply(last)?;
             entry.record = change.record;
             if is_switch {
                 entry.switched_at = Some(Instant::now());
@@ -264,6 +276,32 @@ impl TaskIdentities {
             warn!(task = task_id, %error, "failed to save the record of the task's identity");
         }
         self.changed.send_replace(());
+    }
+
+    /// Returns the expiration of the last certificate that a running task has read, if the task
+    /// must be replaced to get a newer one.
+    pub(super) fn stale_expiry(&self, task_id: &str) -> Option<OffsetDateTime> {
+        let mut table = self.table.lock();
+        let entry = table.entries.get_mut(task_id)?;
+        self.record_reads(task_id, entry);
+        entry.reads.stale(&entry.record, self.now())?.expiration()
+    }
+
+    /// Saves what the watches have seen, so that the next daemon knows it too.
+    fn record_reads(&self, task_id: &str, entry: &mut Entry) {
+        let error = entry.reads.error();
+        if let Some(error) = error.as_ref().filter(|_| !entry.has_warned) {
+            warn!(task = task_id, %error, "can't detect reads of the task's certificate, retrying");
+        }
+        entry.has_warned = error.is_some();
+        let has_stream = entry.endpoint.as_ref().is_some_and(Endpoint::has_streams);
+        let reads = entry.reads.poll(&entry.record, has_stream, self.now());
+        if entry.record.reads.replace(reads) != Some(reads)
+            && let Some(layout) = Layout::new(&self.root, task_id)
+            && let Err(error) = apply(&layout.save(&entry.record))
+        {
+            warn!(task = task_id, %error, "failed to save the record of the task's identity");
+        }
     }
 
     /// Deletes the files of a task that has ended.
@@ -299,7 +337,7 @@ impl TaskIdentities {
             let Some(layout) = Layout::new(&self.root, &task_id) else {
                 continue;
             };
-            let Some((record, svid)) = layout.load() else {
+            let Some((mut record, svid)) = layout.load() else {
                 // The task was still held back, or it had ended.
                 if let Err(error) = apply(&layout.remove()) {
                     warn!(task = task_id, %error, "failed to delete an incomplete identity");
@@ -311,7 +349,10 @@ impl TaskIdentities {
             let bundle = known
                 .cloned()
                 .or_else(|| bundle.inspect(|bundle| bundles.push(Arc::clone(bundle))));
+            record.reads = Some(after_gap(record.reads.unwrap_or_default(), &record));
+            let files = layout.certificate_files(record.revision);
             let mut entry = Entry::new(record);
+            entry.reads.add(&entry.record, files, self.now());
             entry.switched_at = Some(Instant::now());
             let served = match svid.zip(bundle) {
                 Some((svid, bundle)) => {
@@ -371,12 +412,16 @@ impl TaskIdentities {
         Ok(())
     }
 
-    /// Deletes the revisions that were replaced at least [`PRUNE_DELAY`] ago.
+    /// Records reads, and deletes the revisions that were replaced at least [`PRUNE_DELAY`] ago.
     fn prune(&self) {
         for (task_id, entry) in &mut self.table.lock().entries {
+            self.record_reads(task_id, entry);
             let is_due = |since: &mut Instant| since.elapsed() >= PRUNE_DELAY;
-            if entry.switched_at.take_if(is_due).is_some()
-                && let Some(layout) = Layout::new(&self.root, task_id)
+            if entry.switched_at.take_if(is_due).is_none() {
+                continue;
+            }
+            entry.reads.prune(entry.record.revision);
+            if let Some(layout) = Layout::new(&self.root, task_id)
                 && let Err(error) = apply(&layout.prune(entry.record.revision))
             {
                 warn!(task = task_id, %error, "failed to delete the task's previous identity");
@@ -392,6 +437,8 @@ impl Entry {
             held: None,
             endpoint: None,
             switched_at: None,
+            reads: CertificateWatch::default(),
+            has_warned: false,
         }
     }
 

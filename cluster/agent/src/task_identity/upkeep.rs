@@ -1,5 +1,6 @@
 //! The work that doesn't need a manager: releasing tasks that were held back, sending reload
-//! signals, and deleting the identities of tasks that have ended.
+//! signals, flagging tasks that keep an old certificate, and deleting the identities of tasks that
+//! have ended.
 
 use std::{
     collections::HashMap,
@@ -13,7 +14,7 @@ use tokio::{
     time::{Instant, sleep},
 };
 use tokio_util::task::AbortOnDropHandle;
-use tracing::debug;
+use tracing::{debug, info};
 use waxseal_cluster::{
     date_time,
     objects::{Task, TaskState, TaskStatus},
@@ -53,6 +54,7 @@ pub(crate) async fn tend_identities(context: Arc<AgentContext>) -> ! {
     let permits = Arc::new(Semaphore::new(MAX_CONCURRENT));
     let mut jobs: HashMap<String, AbortOnDropHandle<()>> = HashMap::new();
     let mut waiting = HashMap::new();
+    let mut next_check = Instant::now();
     loop {
         changed.mark_unchanged();
         release_containers(&context);
@@ -65,6 +67,10 @@ pub(crate) async fn tend_identities(context: Arc<AgentContext>) -> ! {
             store.retain_errors(|id| set.tasks.contains_key(id));
             explain_waiting(&context, &set, &mut waiting);
             is_busy |= !waiting.is_empty();
+            if Instant::now() >= next_check {
+                next_check = Instant::now() + INTERVAL / 2;
+                flag_stale_tasks(&context, &set);
+            }
             for task_id in task_ids {
                 if !jobs.contains_key(&task_id) && has_work(&context, &set, &task_id) {
                     let job = tend(Arc::clone(&context), task_id.clone(), Arc::clone(&permits));
@@ -77,6 +83,20 @@ pub(crate) async fn tend_identities(context: Arc<AgentContext>) -> ! {
             _ = changed.changed() => {}
             _ = assigned.changed() => {}
             () = sleep(INTERVAL), if is_busy => {}
+        }
+    }
+}
+
+/// Tells the managers which tasks must be replaced to get a newer certificate.
+fn flag_stale_tasks(context: &AgentContext, set: &AssignedSet) {
+    for task in set.tasks.values().filter(|task| task.identity.is_some()) {
+        if context.reports.state(task) != TaskState::Running {
+            continue;
+        }
+        let expiry = context.identities.stale_expiry(&task.id);
+        let is_new = (context.reports).report_stale_identity(&task.id, expiry.map(timestamp));
+        if let Some(expires) = expiry.filter(|_| is_new) {
+            info!(task = %task.id, %expires, "the task hasn't read its renewed certificate");
         }
     }
 }

@@ -31,6 +31,7 @@ const NOT_SIMULATED: &[Code] = &[
     Code::IdentityRenewalOverdue,
     Code::IdentityMountUnlabeled,
     Code::IdentityRotationWaiting,
+    Code::IdentityUnread,
     Code::IdentitiesExpiring,
     Code::IdentitiesNotYetValid,
     Code::IdentitiesNeedUnlock,
