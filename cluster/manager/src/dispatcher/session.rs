@@ -497,6 +497,20 @@ mod tests {
         }
     }
 
+    #[tokio::test(start_paused = true)]
+    async fn an_awaited_heartbeat_comes_early_once_without_shortening_the_timeout() {
+        let sessions = sessions(CancellationToken::new());
+        let session = sessions.open(asker("n1", ""), "s".into(), PERIOD).unwrap();
+        let delay = Duration::from_millis(200);
+        session.await_beat(delay);
+        assert_eq!(session.beat(PERIOD), delay + AWAITED_BEAT_MARGIN);
+        tokio::time::advance(4 * delay).await;
+        assert!(!session.is_silent());
+        assert_eq!(session.beat(PERIOD), PERIOD);
+        session.await_beat(2 * PERIOD);
+        assert_eq!(session.beat(PERIOD), PERIOD);
+    }
+
     #[test]
     fn one_registration_too_many_within_the_window_is_refused() {
         let sessions = sessions(CancellationToken::new());
