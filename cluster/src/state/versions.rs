@@ -12,10 +12,9 @@ use zeroize::Zeroizing;
 use crate::{
     PayloadId, Refusal,
     objects::{
-        ChangeVersions, EarlierVersion, Service, Task, VersionRecord, names::name_of,
-        templates::check_payload_template, version_change::Change,
+        ChangeVersions, EarlierVersion, Service, Task, templates::check_payload_template,
+        version_change::Change,
     },
-    shell_word,
     state::{State, history::current_version, index::User, secrecy::cipher::PayloadCipher},
 };
 
@@ -132,10 +131,7 @@ impl State {
         for change in &op.changes {
             let object = PayloadId::new(change.kind(), &change.object_id);
             match &change.change {
-                Some(Change::Data(data)) => {
-                    self.check_new_data(object, data)?;
-                    self.check_not_rejected(object, data)?;
-                }
+                Some(Change::Data(data)) => self.check_new_data(object, data)?,
                 // The version may predate the service that uses the secret as a variable.
                 Some(Change::Rollback(number)) if object.kind == Kind::Secret => {
                     let default = || self.history(object)?.rollback_target();
@@ -162,31 +158,6 @@ impl State {
         }
         let templating = self.payload(object).and_then(|payload| payload.templating);
         check_payload_template(object.kind, templating, data)
-    }
-
-    /// Checks that an operator doesn't send data that has already been rejected, as a script that
-    /// runs again would.
-    ///
-    /// # Errors
-    /// Returns [`Refusal::Precondition`] if only rejected versions have this data.
-    pub fn check_not_rejected(&self, object: PayloadId<'_>, data: &[u8]) -> Result<(), Refusal> {
-        let versions = self.history(object).into_iter().flat_map(|it| &it.versions);
-        let mut same = versions.filter(|version| self.has_data(object, version.number, data));
-        let newest = same.clone().next_back();
-        let Some(rejected) = newest.filter(|_| same.all(VersionRecord::is_rejected)) else {
-            return Ok(());
-        };
-        let (kind, number) = (object.kind, rejected.number);
-        let name = name_of(self.payload_annotations(object));
-        Err(Refusal::precondition(format!(
-            "this data was already rejected as version {number} of {kind} {name}, so nothing was \
-             changed"
-        ))
-        .hint(format!(
-            "run `waxseal {kind} history {0}` to see why; to deliver the data anyway, run `waxseal \
-             {kind} rollback {0} --to {number}`",
-            shell_word(name)
-        )))
     }
 
     /// Compares data with a retained version in constant time.

@@ -136,6 +136,7 @@ impl Update<'_> {
         let (mut steps, mut objects) = (Vec::new(), Results::new());
         let (mut changes, mut created, mut new_names) = (Vec::new(), Vec::new(), BTreeSet::new());
         let updates = self.request.changes.iter().enumerate();
+        let mut is_exempt = Vec::new();
         for (index, update) in updates.filter(|(index, _)| !done.contains_key(index)) {
             let object = self.resolve(state, &update.name)?;
             let change = self.change(state, update, &object)?;
@@ -170,11 +171,14 @@ impl Update<'_> {
                         keep_newer: update.keep_newer,
                         ..VersionChange::default()
                     };
-                    changes.push(self.checked(state, change, update.allow_rejected)?);
+                    changes.push(self.checked(state, change)?);
+                    is_exempt.push(update.allow_rejected);
                 }
             }
             objects.insert(index, object);
         }
+        let checked = changes.iter().zip(is_exempt).filter(|(_, exempt)| !exempt);
+        (state.versions()).check_not_rejected(checked.map(|(change, _)| change))?;
         // Last, so that no task gets new data unless every config exists.
         if !objects.is_empty() {
             let op = self.command(state, changes, created)?;
@@ -263,12 +267,7 @@ impl Update<'_> {
     }
 
     /// Runs the checks that `apply` doesn't repeat.
-    fn checked(
-        &self,
-        state: &State,
-        change: VersionChange,
-        allows_rejected: bool,
-    ) -> Result<VersionChange, Refusal> {
+    fn checked(&self, state: &State, change: VersionChange) -> Result<VersionChange, Refusal> {
         let object = PayloadId::new(self.kind, &change.object_id);
         if let Some(Change::Data(data)) = &change.change {
             match state.check_new_data(object, data) {
@@ -277,9 +276,6 @@ impl Update<'_> {
                     return Err(Refusal::invalid(format!("secret {name:?}: {error}")));
                 }
                 checked => checked?,
-            }
-            if !allows_rejected {
-                state.check_not_rejected(object, data)?;
             }
         } else {
             state.check_new_versions(&ChangeVersions {
