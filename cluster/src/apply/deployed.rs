@@ -3,7 +3,7 @@
 
 use crate::{
     PayloadId, State,
-    objects::{ObjectVersion, Service, references::payloads_of},
+    objects::{ObjectVersion, Service, ServiceSpec, references::payloads_of},
     state::meta::Stamp,
     versions::deployed_version,
 };
@@ -36,6 +36,11 @@ impl State {
     pub(super) fn adopt_deployed_versions(&self, service: &mut Service, stamp: &Stamp) {
         if !self.enforces_versions() {
             return;
+        }
+        // A deploy keeps this counter, so only `docker service update --force` changes it.
+        let forced = |spec: &Option<ServiceSpec>| spec.as_ref().map(|it| it.task().force_update);
+        if forced(&service.spec) > forced(&service.previous_spec) {
+            return service.previous_deployed.clone_from(&service.deployed);
         }
         let is_kept = |entry: &&ObjectVersion| {
             let mut objects = payloads_of(service.spec().task());

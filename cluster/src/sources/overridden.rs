@@ -13,6 +13,7 @@ use crate::{
     },
     secret_name,
     state::{
+        history::FIRST_VERSION,
         meta::Stamp,
         sources::Retained,
         versions::{DIGEST_SLOT, SealedData},
@@ -29,6 +30,14 @@ impl VersionHistory {
         let target = self.rollback_target();
         let target = target.filter(|target| is_paused && *target >= self.valid_from);
         target.unwrap_or(self.current)
+    }
+
+    /// Returns true if a deployed file followed an update, but hasn't passed all of its trials. After
+    /// a failed deploy, services still use the updated value.
+    fn may_still_use_update(&self) -> bool {
+        let previous = self.rollback_target().and_then(|it| self.version(it));
+        (self.current()).is_some_and(|version| version.deployed && !version.trials.is_empty())
+            && previous.is_some_and(|version| !version.deployed && version.number != FIRST_VERSION)
     }
 
     /// Ends all rollouts, because their services are gone, and makes the working version current.
@@ -65,7 +74,8 @@ impl State {
         };
         stack_of(self.payload_annotations(object)).is_some_and(|stack| !stack.is_empty())
             && !secret.is_some_and(|secret| secret.uses_generate() || self.uses_acme(secret))
-            && !(is_supplied(history.current) && is_supplied(history.working_version()))
+            && (!(is_supplied(history.current) && is_supplied(history.working_version()))
+                || history.may_still_use_update())
     }
 
     /// Returns what to retain when an object is removed, if it is overridden.

@@ -252,7 +252,7 @@ fn nothing_is_retained_outside_a_stack_or_at_an_earlier_level() {
 }
 
 #[test]
-fn a_rejected_file_does_not_come_back() {
+fn a_rejected_file_does_not_come_back_without_a_trial() {
     for rejection in [Change::Rollback(0), Change::Pause(true)] {
         for file in KINDS.map(file) {
             let mut state = cluster();
@@ -278,11 +278,34 @@ fn a_rejected_file_does_not_come_back() {
                 file.deploy(&mut state, "bad");
                 assert_eq!(file.current(&state), (1, "good".into()));
                 let history = file.history(&state);
-                assert!(history.is_rejected(2) && history.deployed_in == 0);
+                // The leader gives the file a new trial once the deploy has created a service.
+                assert!(history.is_rejected(2) && history.deployed_in != 0);
                 assert!(history.versions.iter().all(|it| it.trials.is_empty()));
             }
         }
     }
+}
+
+#[test]
+fn an_updated_value_is_retained_if_the_file_that_follows_it_never_passed_its_trial() {
+    let (mut state, file) = (cluster(), file(Kind::Secret));
+    file.deploy(&mut state, "first");
+    let spec = service_spec("web_app", &[(file.id(&state).as_str(), file.name)], &[]);
+    run(&mut state, create_service("app", spec)).unwrap();
+    file.update(&mut state, "rotated");
+    file.deploy(&mut state, "second");
+    let service_id = "app".into();
+    let remove = crate::objects::RemoveService { service_id };
+    run(&mut state, Op::RemoveService(remove)).unwrap();
+    let now = time::OffsetDateTime::UNIX_EPOCH;
+    for op in crate::plan::plan_versions(&state, &|_| None, now).ops {
+        run(&mut state, op).unwrap();
+    }
+    file.remove(&mut state);
+    file.deploy(&mut state, "second");
+    assert_eq!(file.current(&state), (3, "second".into()));
+    file.change(&mut state, Change::Rollback(0), "");
+    assert_eq!(file.current(&state), (2, "rotated".into()));
 }
 
 #[test]

@@ -164,6 +164,14 @@ impl VersionHistory {
         })
     }
 
+    /// Returns the failure that rejected a deployed version, if no operator has acted since.
+    pub(crate) fn retriable_failure(&self) -> Option<Rejection> {
+        let latest = self.version(self.requested())?;
+        let [chosen_at, created_at] =
+            [self.chosen_at(), latest.created_at].map(|at| date_time(&at?));
+        (latest.failed_task()).filter(|_| latest.deployed && chosen_at <= created_at)
+    }
+
     /// Records that the current version is being replaced, which makes it the next rollback target
     /// unless it is rejected.
     pub(crate) fn record_end_of_current(&mut self) {

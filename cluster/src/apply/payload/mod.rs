@@ -194,8 +194,10 @@ impl State {
             if deployed.is_none() {
                 history.record_deploy(has_changed, stamp);
             }
-            // No task has to switch, so there is no rollout to wait for or to try again.
-            history.deployed_in = 0;
+            // A file that a task failed with gets another try, as after any change to that task's
+            // spec. Otherwise, no task has to switch, so there is no rollout to wait for.
+            let is_retried = history.retriable_failure().is_some();
+            history.deployed_in = if is_retried { stamp.version } else { 0 };
         });
         let mut changes = Change::merged([created].into_iter().chain(settled).collect());
         changes.extend(

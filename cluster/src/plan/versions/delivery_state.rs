@@ -3,7 +3,9 @@
 
 use waxseal_secrets::{Mode, OnFailure};
 
-use super::{RestartBlocker, ServiceView, restart::may_need_restart, resumes_update};
+use super::{
+    RestartBlocker, ServiceView, objects_of_service, restart::may_need_restart, resumes_update,
+};
 use crate::{
     PayloadId, State, held_version,
     objects::{
@@ -219,9 +221,12 @@ impl ServiceView<'_> {
     }
 
     pub(super) fn has_urgent_replacement(&self) -> bool {
-        self.live_tasks().any(|task| {
-            self.needs_urgent_replacement(task) && self.method(task) == DeliveryState::Replaced
-        })
+        let mut histories =
+            objects_of_service(self.service).filter_map(|it| self.state.history(it));
+        histories.any(|history| history.valid_from != 0)
+            && self.live_tasks().any(|task| {
+                self.needs_urgent_replacement(task) && self.method(task) == DeliveryState::Replaced
+            })
     }
 
     /// Returns the mode for a task. Deploys default to replacing tasks, because most programs read

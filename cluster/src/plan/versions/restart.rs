@@ -9,6 +9,7 @@ use std::fmt;
 use super::{
     ServiceView,
     delivery_state::{is_replaced, is_update_paused},
+    evidence::Evidence,
 };
 use crate::{
     PayloadId, State, held_version, is_final,
@@ -20,7 +21,7 @@ use crate::{
     },
     observed_state,
     plan::{
-        outcome::{Outcome, outcome},
+        outcome::{Outcome, outcome, run_time},
         scheduler::obstacle::fits_successor,
         task::exited_on_its_own,
     },
@@ -38,6 +39,8 @@ pub enum RestartBlocker {
     NeverRestarts,
     /// The service's update is paused.
     UpdatePaused,
+    /// Another replica's new task has failed without showing whether the version works.
+    OtherReplica,
     /// The task's node is paused, or no longer meets the task's requirements.
     Node,
     /// The update order is `start-first`, and the node can't run both tasks at the same time.
@@ -51,6 +54,7 @@ impl fmt::Display for RestartBlocker {
             RestartBlocker::Policy => "its service has the inplace or pin policy",
             RestartBlocker::NeverRestarts => "its restart condition is none",
             RestartBlocker::UpdatePaused => "its service's update is paused",
+            RestartBlocker::OtherReplica => "another replica's replacement has failed",
             RestartBlocker::Node => "its node can't start a replacement",
             RestartBlocker::Overlap => {
                 "its update order is start-first, and its node can't run a second task for it"
@@ -72,13 +76,10 @@ pub fn is_exempt(state: &State, task: &Task) -> bool {
 /// Returns the node that a slot's new task must run on, if a rollout has disturbed the slot. `old`
 /// is the new task's predecessor, and `last` is the slot's latest task.
 pub(super) fn kept_node<'t>(view: &ServiceView<'_>, old: &'t Task, last: &Task) -> Option<&'t str> {
-    let keeps_node = old.contents().keeps_node;
     let has_failed_in_rollout = || {
-        view.attempts(old).any(|attempt| {
-            attempt.version.is_enforced
-                && attempt.was_watched()
-                && (keeps_node || attempt.changed_at().is_some())
-        })
+        let is_early = old.running_since.is_none() || run_time(old) < view.period(old, true, true);
+        old.contents().keeps_node && is_early
+            || (view.attempts(old)).any(|it| it.was_watched() && it.changed_at().is_some())
     };
     // A task that can't get its files in any other way moves if its node can't start tasks.
     let is_node_broken = outcome(last) == Outcome::Lost;
@@ -143,6 +144,8 @@ impl ServiceView<'_> {
             RestartBlocker::NeverRestarts
         } else if is_update_paused(self.state, self.service) {
             RestartBlocker::UpdatePaused
+        } else if self.needs_restart(task) && self.has_lost_other_replica(task) {
+            RestartBlocker::OtherReplica
         } else if fits(starts_first(self.service)) || self.is_being_replaced(task) {
             return None;
         } else if fits(false) {
@@ -151,6 +154,19 @@ impl ServiceView<'_> {
             RestartBlocker::Node
         };
         Some(blocker)
+    }
+
+    /// Returns true if a trial's new task couldn't run in another slot. This task's replacement may
+    /// not be able to either.
+    fn has_lost_other_replica(&self, task: &Task) -> bool {
+        let on_trial = objects_of(task).filter(|object| self.version_on_trial(*object).is_some());
+        let mut attempts = on_trial.flat_map(|object| self.current_attempts(object));
+        attempts.any(|attempt| {
+            let other = attempt.task;
+            (other.slot != task.slot || task.slot == 0 && other.node_id != task.node_id)
+                && attempt.changed_at().is_none()
+                && attempt.evidence() == Evidence::Deferred
+        })
     }
 
     /// Returns true if a task has an outdated spec, or its successor already exists.

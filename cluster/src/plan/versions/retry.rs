@@ -11,8 +11,7 @@ use super::{
 };
 use crate::{
     State,
-    objects::{Rejection, Service, Task, VersionHistory, command::Op, version_change::Change},
-    plan::times::opt_date_time,
+    objects::{Service, Task, command::Op, version_change::Change},
     version_of,
 };
 
@@ -25,16 +24,6 @@ pub(crate) fn awaits_retry(state: &State, service: &Service) -> bool {
         || !view
             .blamed(|attempt| attempt.is_current() && attempt.can_be_rejected())
             .is_empty()
-}
-
-/// Returns the failure that rejected a deployed version, if no operator has acted since.
-fn retriable_failure(history: &VersionHistory) -> Option<Rejection> {
-    let latest = history.version(history.requested())?;
-    let is_overruled =
-        opt_date_time(history.chosen_at().as_ref()) > opt_date_time(latest.created_at.as_ref());
-    latest
-        .failed_task()
-        .filter(|_| latest.deployed && !is_overruled)
 }
 
 impl ServiceView<'_> {
@@ -58,12 +47,12 @@ impl ServiceView<'_> {
     }
 
     pub(super) fn is_retry_due(&self, file @ (object, history): File<'_>) -> bool {
-        retriable_failure(history).is_some()
+        history.retriable_failure().is_some()
             && ServiceView::judges(self.state, object).any(|view| view.retries(file))
     }
 
     fn retries(&self, (object, history): File<'_>) -> bool {
-        let Some(failure) = retriable_failure(history) else {
+        let Some(failure) = history.retriable_failure() else {
             return false;
         };
         let is_fixed = self.files().any(|(id, other)| {

@@ -35,8 +35,10 @@ pub(crate) fn inherit(state: &State, service: &Service, slot: &[&Task], new: &mu
     let old = slot.iter().find(runs).unwrap_or(last);
     let view = ServiceView::new(state, service);
     new.contents = inherited_versions(&view, old, new);
-    // A replica that keeps failing may have a broken node.
-    let is_failing = is_final(old) && new.contents().failures.is_some();
+    // A replica that keeps failing may have a broken node, but a crash is no reason to leave data.
+    let is_failing = is_final(old)
+        && new.contents().failures.is_some()
+        && (outcome(old) == Outcome::Lost || old.spec().container().mounts.is_empty());
     let is_free = new.node_id.is_empty() && state.enforces_versions() && !is_failing;
     if let Some(node_id) = kept_node(&view, old, last).filter(|_| is_free) {
         node_id.clone_into(&mut new.node_id);
@@ -171,8 +173,8 @@ pub(crate) fn is_excused(state: &State, service: &Service, failed: &Task) -> boo
         })
     };
     let is_inconclusive = |attempt: Attempt<'_>| {
-        let is_lost =
-            outcome(failed) == Outcome::Lost && (attempt.is_on_trial() || has_recovered());
+        let is_lost = (outcome(failed) == Outcome::Lost || attempt.ended_unread())
+            && (attempt.is_on_trial() || has_recovered());
         attempt.version.is_safe() && (is_lost || !attempt.worked_before())
     };
     caused_update(state, service, failed)

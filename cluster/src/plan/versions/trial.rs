@@ -146,7 +146,8 @@ pub(super) fn end_trials(
                 Some(view) if view.choice(object).running == version.number => {
                     view.judge_trial(object, contacts, now, plan)
                 }
-                None if version.number == history.current => Verdict::Passed,
+                // After `docker stack rm`, the open trial shows that the previous value may be needed.
+                None if version.number == history.current && !version.deployed => Verdict::Passed,
                 // The service still needs its trial if it gets this version later.
                 _ => Verdict::Stalled,
             };
@@ -182,7 +183,7 @@ impl<'a> ServiceView<'a> {
         })
     }
 
-    fn version_on_trial(&self, object: PayloadId<'_>) -> Option<&'a VersionRecord> {
+    pub(super) fn version_on_trial(&self, object: PayloadId<'_>) -> Option<&'a VersionRecord> {
         let current = self.version(object);
         current.filter(|version| self.is_on_trial(object, version) && !version.is_rejected())
     }

@@ -20,13 +20,19 @@ use crate::{
 /// How long a program has to read a new version, unless its service's `monitor` label is longer.
 const READ_TIMEOUT: Duration = Duration::seconds(15);
 
+/// Services whose time ends this close together take their turns by size instead.
+const SAME_TIME: Duration = Duration::seconds(2);
+
+/// One more service may start its trial concurrently each time this many have passed theirs.
+const PASSES_PER_TURN: usize = 8;
+
 /// One service's tasks that have yet to read a version, and that haven't been marked.
 struct Readers<'a> {
     view: &'a ServiceView<'a>,
     version: &'a VersionRecord,
     /// The tasks whose time is up.
     due: Vec<&'a Task>,
-    /// True if marking the tasks would start the service's first replacement in a trial.
+    /// True if the service's first replacement in a trial is due or almost due.
     starts_trial: bool,
 }
 
@@ -41,33 +47,30 @@ pub(super) fn mark_unread(
     let views: Vec<_> = ServiceView::users(state, object).collect();
     let readers = views.iter();
     let readers = readers.filter_map(|view| view.readers(object, contacts, now, plan));
-    let readers: Vec<_> = readers.collect();
-    // A bad value should stop one task in the whole cluster, preferably in a service that can spare
-    // it. The other services replace their tasks once that task has passed its trial.
-    let candidates = readers.iter().filter(|it| it.starts_trial);
-    let first = candidates.min_by_key(|it| Reverse(it.view.live_tasks().count()));
-    let mut verdicts = Vec::new();
-    if let Some(Readers { version, .. }) = first {
+    let (mut queued, mut readers): (Vec<_>, Vec<_>) = readers.partition(|it| it.starts_trial);
+    // Services take turns, so that a bad value stops only one task, preferably in a service that can
+    // spare it. A client also shouldn't start its trial while its database restarts.
+    if let Some(Readers { version, .. }) = queued.first() {
         let ahead = views.iter().filter(|view| {
             version.unread_by.contains(&view.service.id)
                 && view.on_failure(object, version) != OnFailure::Continue
         });
-        verdicts.extend(ahead.map(|view| view.judge_trial(object, contacts, now, plan)));
+        let verdicts = ahead.map(|view| view.judge_trial(object, contacts, now, plan));
+        let verdicts: Vec<_> = verdicts.collect();
+        let count = |verdict| verdicts.iter().filter(|it| **it == verdict).count();
+        let turns = 1 + count(Verdict::Passed) / PASSES_PER_TURN;
+        queued.sort_by_cached_key(|it| Reverse(it.view.live_tasks().count()));
+        queued.truncate(turns.saturating_sub(count(Verdict::UnderWay)));
     }
+    readers.append(&mut queued);
     for it in readers.iter().filter(|it| !it.due.is_empty()) {
-        let is_first = first.is_some_and(|first| first.view.service.id == it.view.service.id);
-        if !it.starts_trial
-            || verdicts.contains(&Verdict::Passed)
-            || is_first && !verdicts.contains(&Verdict::UnderWay)
-        {
-            let tasks = it.due.iter().take(MAX_CHANGES);
-            plan.ops.push(Op::MarkUnread(MarkUnread {
-                object_id: object.id.to_owned(),
-                is_config: object.kind == Kind::Config,
-                version: it.version.number,
-                task_ids: tasks.map(|task| task.id.clone()).collect(),
-            }));
-        }
+        let tasks = it.due.iter().take(MAX_CHANGES);
+        plan.ops.push(Op::MarkUnread(MarkUnread {
+            object_id: object.id.to_owned(),
+            is_config: object.kind == Kind::Config,
+            version: it.version.number,
+            task_ids: tasks.map(|task| task.id.clone()).collect(),
+        }));
     }
 }
 
@@ -95,7 +98,7 @@ impl<'a> ServiceView<'a> {
                 continue;
             };
             let is_replaceable = self.restart_blocker(task).is_none();
-            can_restart |= is_replaceable;
+            can_restart |= is_replaceable && deadline <= after(now, SAME_TIME);
             // If one task didn't read the version, the service's other tasks won't either.
             if is_known && is_replaceable || plan.has_heard(task, deadline, contacts, now) {
                 due.push(task);
@@ -105,7 +108,11 @@ impl<'a> ServiceView<'a> {
             view: self,
             version,
             due,
-            starts_trial: can_restart && !is_known && self.is_on_trial(object, version),
+            // A confined stack must not be able to delay other services.
+            starts_trial: can_restart
+                && !is_known
+                && self.is_on_trial(object, version)
+                && self.history_to_judge(object).is_some(),
         })
     }
 }

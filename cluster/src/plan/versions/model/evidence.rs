@@ -28,7 +28,11 @@ const fn update(fails_after: Option<i64>) -> Event {
 }
 
 /// Runs for this many seconds. `fault` sees each running process of service `a`, with its age.
-fn run_with(simulation: &mut Simulation, seconds: i64, fault: impl Fn(&mut Process, i64)) {
+pub(super) fn run_with(
+    simulation: &mut Simulation,
+    seconds: i64,
+    fault: impl Fn(&mut Process, i64),
+) {
     for _ in 0..seconds {
         simulation.run(&Event::Wait(1), false);
         let now = crate::timestamp(simulation.world.now).seconds;

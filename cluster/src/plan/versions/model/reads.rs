@@ -8,15 +8,18 @@
 //! 3. A task is replaced only if its program wouldn't get the value otherwise, or if the author
 //!    asked for that. The replacement runs on the same node.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    cell::Cell,
+    collections::{BTreeMap, BTreeSet},
+};
 
 use proptest::prelude::*;
 
 use super::{
     OBJECTS, SERVICES,
     cluster::deploy_file,
-    evidence::{in_place, is_rejected, label, wait},
-    hosts::{Ability, Program},
+    evidence::{in_place, is_rejected, label, run_with, wait},
+    hosts::{Ability, Process, Program},
     rollouts::{Event, Simulation, plain},
 };
 use crate::{
@@ -360,6 +363,55 @@ fn a_task_that_fails_with_the_old_value_doesnt_reject_the_new_one() {
         assert!(simulation.slots.values().all(|slots| slots.len() == 1));
         assert_eq!(nodes(&tasks(&simulation, "a")), nodes(&before));
     }
+}
+
+#[test]
+fn a_replacement_that_fails_before_reading_stops_the_rollout_only_if_it_keeps_failing() {
+    for crashes in [1, usize::MAX] {
+        let mut simulation = read_once(|_| ());
+        let (before, left) = (tasks(&simulation, "a"), Cell::new(crashes));
+        for host in &mut simulation.hosts {
+            host.programs.insert("a", Program::NeverReads);
+        }
+        send(&mut simulation, Entry::Update, "new");
+        let crash = |process: &mut Process, _| {
+            if process.loaded.is_empty() && left.get() > 0 {
+                left.set(left.get() - 1);
+                process.state = TaskState::Failed;
+            } else if process.loaded.is_empty() {
+                process.loaded.clone_from(&process.files);
+            }
+        };
+        assert_eq!(wait(&mut simulation, crash).is_ok(), crashes == 1);
+        run_with(&mut simulation, 90, crash);
+        assert!(!is_rejected(&simulation));
+        let after = tasks(&simulation, "a");
+        let kept = after.iter().filter(|(slot, task)| before[slot] == **task);
+        assert_eq!(kept.count(), if crashes == 1 { 0 } else { 2 });
+    }
+}
+
+#[test]
+fn services_take_turns_unless_one_has_longer_to_read() {
+    for monitor in ["5s", "1h"] {
+        let mut simulation = start([Program::ReadsOnce; 2], |_| ());
+        simulation.world.scale("a", 1);
+        let slow = |spec: &mut ServiceSpec| label(spec, "waxseal.secrets.monitor", monitor);
+        simulation.world.change_service("b", slow);
+        send(&mut simulation, Entry::Update, "new");
+        simulation.run(&Event::Wait(21), false);
+        let has_new = SERVICES.map(|name| in_use(&simulation, name, "pw").contains("new"));
+        assert_eq!(has_new, [monitor == "1h", monitor == "5s"]);
+    }
+}
+
+#[test]
+fn forcing_an_update_doesnt_deliver_the_file_of_a_failed_deploy() {
+    let mut simulation = stack("");
+    deploy_file(&mut simulation.world, OBJECTS[1], "new");
+    (simulation.world).change_service("a", |spec| task_spec(spec).force_update += 1);
+    simulation.run(&Event::Wait(30), false);
+    assert_eq!(in_use(&simulation, "a", "conf"), only("first"));
 }
 
 #[test]
