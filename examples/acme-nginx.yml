@@ -6,7 +6,7 @@
 #   export ACME_THUMBPRINT=THUMBPRINT   # From `waxseal source inspect public`
 #   export ACME_NAMES=example.com,www.example.com
 #   docker stack deploy -c examples/acme-nginx.yml demo
-#   waxseal secret refresh --wait demo_site.pem
+#   waxseal secret refresh demo_site.pem
 version: "3.8"
 
 services:
@@ -19,6 +19,13 @@ services:
     configs:
       - source: nginx
         target: /etc/nginx/conf.d/default.conf
+    # If a reload fails, nginx keeps its old files, but it can't start again. This check fails
+    # instead, so that a bad certificate or configuration is rolled back after one replica tries it.
+    healthcheck:
+      test: ["CMD", "nginx", "-t", "-q"]
+      interval: 5s
+      timeout: 5s
+      retries: 2
     deploy:
       replicas: 3
       labels:

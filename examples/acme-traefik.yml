@@ -6,7 +6,7 @@
 #   export ACME_THUMBPRINT=THUMBPRINT   # From `waxseal source inspect public`
 #   export ACME_NAMES=example.com,www.example.com
 #   docker stack deploy -c examples/acme-traefik.yml demo
-#   waxseal secret refresh --wait demo_site.pem
+#   waxseal secret refresh demo_site.pem
 version: "3.8"
 
 services:

@@ -13,6 +13,11 @@ services:
     secrets: [db_password]
     volumes:
       - data:/var/lib/postgresql/data
+    deploy:
+      labels:
+        # The image reads the file at every start, but uses it only to create the database. Without
+        # this label, a new password would restart the database for nothing.
+        waxseal.secrets: inplace
 
   client:
     image: postgres:17
@@ -34,6 +39,7 @@ volumes:
 secrets:
   db_password:
     # Don't add `rotate` here. It would change the file, but not the password in the database.
+    # To change both, see docs/how-to/rotate-database-password.md.
     driver: generate
     driver_opts:
       length: 40

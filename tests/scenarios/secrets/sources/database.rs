@@ -1,13 +1,14 @@
 //! Tests containers that log in to PostgreSQL with a generated password, as in
-//! `examples/generated-password.yml`, and with a password that Vault rotates.
+//! `examples/generated-password.yml`, with a password that Vault rotates, and with the commands in
+//! the manual's page about database passwords.
 
-use std::{collections::BTreeSet, path::Path};
+use std::{collections::BTreeSet, fs, os::unix::fs::symlink, path::Path};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use serde_json::json;
 use waxseal_tests::{EngineSwarm, Scene, eventually, scenario};
 
-use super::{SOON, leave, ok, server::Vault, warns, write};
+use super::{SOON, leave, ok, server::Vault, warns, words, write};
 use crate::installed::installed;
 
 /// Adapts the example to the image that `tests/identity/install` builds, and to a kernel without
@@ -22,6 +23,8 @@ services:
       - -ec
       - |
         as_postgres='nsenter --no-fork --setgid 999 --setuid 999'
+        # The image on Docker Hub also reads the file at every start.
+        cat $$POSTGRES_PASSWORD_FILE >/dev/null
         if ! test -e $$PGDATA/PG_VERSION; then
           chown 999:999 $$PGDATA
           $$as_postgres initdb --no-sync --auth-host scram-sha-256 --pwfile $$POSTGRES_PASSWORD_FILE
@@ -150,11 +153,13 @@ fn a_container_follows_a_static_role(scene: &Scene, swarm: &EngineSwarm) -> Resu
         vault.url, vault.ca_cert
     );
     ok(&node.cli, &add)?;
-    ok(&node.cli, "swarm update --secret-rollout safe")?;
     let file = write(scene, "shop.yml", APP)?;
     let deploy = format!("stack deploy --resolve-image=never -c {file} shop");
     ok(&node.docker, &deploy)?;
     let client = container(swarm, "shop_client")?;
+    // These checks use other roles, so they can run while Vault rotates the password.
+    a_new_password_does_not_restart_the_database(swarm)?;
+    alternating_users_fail_no_login(scene, swarm)?;
     eventually("PostgreSQL accepts eleven passwords", 3 * SOON, || {
         let log = output(swarm, &client)?;
         let logins = log.lines().filter(|line| line.starts_with("app "));
@@ -190,6 +195,58 @@ fn a_container_follows_a_static_role(scene: &Scene, swarm: &EngineSwarm) -> Resu
         "service update -d --no-resolve-image --label-rm waxseal.secrets shop_client",
     )?;
     node.clears("task_has_invalid_value")
+}
+
+fn a_new_password_does_not_restart_the_database(swarm: &EngineSwarm) -> Result<()> {
+    let before = container(swarm, "demo_db")?;
+    sql(swarm, "ALTER ROLE postgres PASSWORD 'new'")?;
+    let update = words("secret update --immediate demo_db_password -");
+    (swarm.managers.nodes[0].cli).ok_with_input(&update, b"new")?;
+    ensure!(container(swarm, "demo_db")? == before, "a new database");
+    let client = container(swarm, "demo_client")?;
+    let log = (swarm.engines[0].docker).ok(&["logs", "--tail=1", &client])?;
+    ensure!(log == "logged in as postgres", "{log}");
+    Ok(())
+}
+
+/// Runs the manual's shell blocks, from the creation of the users until the old one is disabled.
+fn alternating_users_fail_no_login(scene: &Scene, swarm: &EngineSwarm) -> Result<()> {
+    let node = &swarm.managers.nodes[0];
+    let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/how-to");
+    let page = fs::read_to_string(page.join("rotate-database-password.md"))?.replace("\n   ", "\n");
+    let blocks = page.split("```sh\n").skip(1);
+    let blocks = blocks.filter_map(|rest| Some(rest.split_once("```")?.0));
+    let blocks: Vec<_> = blocks.collect();
+    let [users, script, create, give, update, list, disable, ..] = blocks[..] else {
+        bail!("the page has only {} shell blocks", blocks.len());
+    };
+    let (dir, machine) = (scene.dir().join("manual"), scene.machine());
+    fs::create_dir(&dir)?;
+    symlink(&machine.waxseal, dir.join("waxseal"))?;
+    symlink(&machine.docker()?.cli, dir.join("docker"))?;
+    let db = container(swarm, "demo_db")?;
+    let psql = format!("#!/bin/sh\nexec docker exec -i {db} psql -U postgres \"$@\"");
+    write(scene, "manual/psql", &psql)?;
+    write(scene, "manual/new-credentials", script)?;
+    let shell = |blocks: &[&str]| {
+        let script = format!("cd \"$0\"; PATH=$0:$PATH\n{}", blocks.join("\n"));
+        (node.docker.by(Path::new("sh"))).ok(&["-ec", &script, &dir.to_string_lossy()])
+    };
+    sql(swarm, "CREATE DATABASE shop")?;
+    let start = "chmod +x psql new-credentials
+        docker service create --detach --name web --network demo_default --endpoint-mode dnsrr \
+            --no-resolve-image --stop-signal KILL debian-servers:1 \
+            sh -c 'while sleep 0.2; do psql -Atc \"SELECT session_user\"; done'";
+    shell(&[start, users, create, give])?;
+    let web = container(swarm, "web")?;
+    shell(&[update, list, disable])?;
+    ensure!(container(swarm, "web")? == web, "a new container");
+    // A failed login would add an error message.
+    let log = output(swarm, &web)?;
+    let mut logins = words(&log);
+    logins.dedup();
+    ensure!(logins == ["app_a", "app_b"], "{log}");
+    Ok(())
 }
 
 fn container(swarm: &EngineSwarm, service: &str) -> Result<String> {

@@ -81,23 +81,20 @@ pub(crate) fn play(scene: &Scene) -> Result<()> {
     let db = &swarm.containers("shop_db", 1)?[0].id;
     let statement = format!("ALTER ROLE postgres PASSWORD '{second}'");
     (engine.docker).ok_with_input(&["exec", "-i", db, "psql"], statement.as_bytes())?;
-    let update = ["secret", "update", "shop_PASSWORD", "-"];
+    let update = ["secret", "update", "--immediate", "shop_PASSWORD", "-"];
     node.cli.ok_with_input(&update, second.as_bytes())?;
-    eventually("both clients are replaced", SOON, || {
-        let tasks = node.cli.ok_line("secret ps --format json shop_PASSWORD")?;
-        let tasks: Vec<serde_json::Value> = serde_json::from_str(&tasks)?;
-        let mut versions: Vec<_> = tasks.iter().map(|task| task["version"].as_u64()).collect();
-        versions.sort_unstable();
-        // The database is pinned, so its process still has the first version.
-        ensure!(versions == [Some(1), Some(2), Some(2)], "{tasks:?}");
-        Ok(())
-    })?;
+    let tasks = node.cli.ok_line("secret ps --format json shop_PASSWORD")?;
+    let tasks: Vec<serde_json::Value> = serde_json::from_str(&tasks)?;
+    let mut versions: Vec<_> = tasks.iter().map(|task| task["version"].as_u64()).collect();
+    versions.sort_unstable();
+    // The database is pinned, so its process still has the first version.
+    ensure!(versions == [Some(1), Some(2), Some(2)], "{tasks:?}");
     let after = logged_in(&swarm)?;
     ensure!(after.iter().all(|id| !before.contains(id)));
 
-    let safe = ["secret", "update", "--safe", "shop_PASSWORD", "-"];
-    let error = node.cli.fails_with_input(&safe, wrong.as_bytes())?;
-    ensure!(error.contains("rolled back"), "{error}");
+    let update = ["secret", "update", "shop_PASSWORD", "-"];
+    let error = node.cli.fails_with_input(&update, wrong.as_bytes())?;
+    ensure!(error.contains("rolled back to version 2"), "{error}");
     let [client, _] = logged_in(&swarm)?;
 
     let markers = Markers::exactly(vec![("password", marker.into_bytes())]);

@@ -187,7 +187,7 @@ fn renew(
     let (_, file) = certificate.split_once('=').context("a pair")?;
     let new = chain_from_pem(&fs::read(file)?)?;
     let begin = Instant::now();
-    node.cli.ok(&["secret", "update", &certificate, &key])?;
+    (node.cli).ok(&["secret", "update", "--detach", &certificate, &key])?;
     eventually("the new certificate is served", SOON, || {
         ensure!(new.first() == Some(&client.fetch()?), "another one");
         Ok(())

@@ -1,4 +1,5 @@
-//! Tests `examples/acme-nginx.yml` with a wrong rule, repeated deploys, and a new account.
+//! Tests `examples/acme-nginx.yml` with a wrong rule, repeated deploys, a new account, and
+//! certificates that nginx doesn't load.
 
 use std::{fs, net::Ipv4Addr};
 
@@ -49,7 +50,8 @@ fn a_certificate_outlasts_deploys_and_follows_a_new_account() -> Result<()> {
             test.gets_certificate("--force")?;
             test.deploys_order_nothing()?;
             test.a_new_account_uses_the_staged_key()?;
-            test.an_unread_certificate_is_not_a_success()?;
+            test.a_failed_reload_is_rolled_back()?;
+            test.an_unread_certificate_causes_a_replacement()?;
             leave(node)
         })
     })
@@ -73,7 +75,7 @@ impl Test<'_> {
     }
 
     fn gets_certificate(&mut self, flags: &str) -> Result<()> {
-        let refresh = format!("secret refresh --wait {flags} {SECRET}");
+        let refresh = format!("secret refresh {flags} {SECRET}");
         ok(&self.node.cli, &refresh)?;
         self.browser.sees_new(&[self.proxy], &mut self.seen)?;
         let issued = self.pebble.certificates()?;
@@ -88,11 +90,7 @@ impl Test<'_> {
         let finding = node.finds("secret_refresh_failing")?.to_string();
         ensure!(finding.contains(reason), "{finding}");
         node.finds("certificate_pending")?;
-        rejects(
-            &node.cli,
-            &format!("secret refresh --wait {SECRET}"),
-            reason,
-        )?;
+        rejects(&node.cli, &format!("secret refresh {SECRET}"), reason)?;
         let listed = ok(&node.cli, "secret ls")?;
         ensure!(listed.contains("not issued yet (placeholder)"), "{listed}");
         ensure!(self.pebble.orders()? == 2, "a failed order was repeated");
@@ -116,30 +114,39 @@ impl Test<'_> {
             let served = self.browser.visit(self.proxy)?;
             ensure!(self.seen.last() == Some(&served), "cycle {cycle}");
             // This would wait for an order if one were due.
-            let outcome = ok(&node.cli, &format!("secret refresh {SECRET}"))?;
+            let outcome = ok(&node.cli, &format!("secret refresh --detach {SECRET}"))?;
             ensure!(outcome.contains("unchanged"), "{outcome}");
         }
         ensure!(self.pebble.orders()? == orders, "a deploy caused an order");
         Ok(())
     }
 
-    fn an_unread_certificate_is_not_a_success(&mut self) -> Result<()> {
+    fn a_failed_reload_is_rolled_back(&self) -> Result<()> {
+        let bad = write(self.scene, "bad", "not a certificate")?;
+        let update = format!("secret update {SECRET} {bad}");
+        rejects(&self.node.cli, &update, "rolled back to version 2")
+    }
+
+    fn an_unread_certificate_causes_a_replacement(&mut self) -> Result<()> {
         let (node, reason) = (self.node, "hasn't read the new certificate");
+        // The health check reads the file too. The policy prevents a replacement for now.
         ok(
             &node.docker,
-            "service update --detach --label-rm waxseal.secrets.signal demo_proxy",
+            "service update --quiet --no-healthcheck --label-rm waxseal.secrets.signal \
+             --label-add waxseal.secrets=inplace demo_proxy",
         )?;
-        rejects(
-            &node.cli,
-            &format!("secret refresh --force --timeout 10s {SECRET}"),
-            reason,
-        )?;
+        let refresh = node.cli.run(&["secret", "refresh", "--force", SECRET])?;
+        let said = refresh.err();
+        ensure!(refresh.code == 0 && said.contains(reason), "{said}");
         // The task still counts as using the certificate that it last read, so that stays too.
         let manual = write(self.scene, "manual", "manual")?;
-        ok(&node.cli, &format!("secret update {SECRET} {manual}"))?;
+        ok(
+            &node.cli,
+            &format!("secret update --detach {SECRET} {manual}"),
+        )?;
         eventually("the task has the manual value", SOON, || {
             let tasks = ok(&node.cli, &format!("secret ps {SECRET}"))?;
-            ensure!(tasks.contains(" 4 ") && tasks.contains(reason), "{tasks}");
+            ensure!(tasks.contains(" 5 ") && tasks.contains(reason), "{tasks}");
             Ok(())
         })?;
         let forecast = node.cli.run(&words("doctor --at 3650d"))?.out();
@@ -147,9 +154,10 @@ impl Test<'_> {
             forecast.contains("the certificate in version 2"),
             "{forecast}"
         );
-        ok(&node.cli, &format!("secret rollback {SECRET}"))?;
+        ok(&node.cli, &format!("secret rollback --detach {SECRET}"))?;
         ensure!(self.seen.last() == Some(&self.browser.visit(self.proxy)?));
-        ok(&node.docker, "service update --detach --force demo_proxy")?;
+        let allow = "service update --detach --label-rm waxseal.secrets demo_proxy";
+        ok(&node.docker, allow)?;
         self.gets_certificate("")
     }
 

@@ -9,4 +9,5 @@ services:
     ports:
       - {published: 80, target: 80, mode: host}
       - {published: 443, target: 443, mode: host}
+    healthcheck: {interval: 1s}
     deploy: {endpoint_mode: dnsrr, replicas: 1}

@@ -129,7 +129,7 @@ fn get_wildcard(scene: &Scene, node: &Waxseal, pebble: &Pebble) -> Result<String
     let shop = json!({"version": "3.8", "secrets": {"site": secret}});
     let shop = write(scene, "confined.yml", &shop.to_string())?;
     ok(&node.docker, &format!("stack deploy -c {shop} shop"))?;
-    ok(&node.cli, "secret refresh --wait shop_site")?;
+    ok(&node.cli, "secret refresh shop_site")?;
     let allow = "secret allow shop_site --stack shop --service admin_reader";
     ok(&node.cli, allow)?;
     let reader = json!({"site": {"external": true, "name": "shop_site"}});
