@@ -1,13 +1,17 @@
 //! Tests giving secrets and configs new data under the same name, which running tasks see without a
 //! restart.
 
+mod defaults;
 mod deploy;
 mod evidence;
+mod inotify;
 mod late_start;
 mod nginx;
 mod reads;
 mod restore;
 mod safe;
+mod scripts;
+mod unopened;
 
 use std::time::Duration;
 
@@ -93,7 +97,7 @@ fn refusals(node: &Waxseal) -> Result<()> {
 
 /// Updates a secret and waits until all tasks have the new data.
 pub(crate) fn update(cli: &Cli, name: &str, data: &[u8]) -> Result<String> {
-    cli.ok_with_input(&["secret", "update", "--wait", name, "-"], data)
+    cli.ok_with_input(&["secret", "update", name, "-"], data)
 }
 
 fn changes(node: &Waxseal) -> Result<()> {
@@ -186,13 +190,8 @@ fn pinned_and_rolling(node: &Waxseal) -> Result<()> {
     }
     let pinned = running(&node.docker, "pin")?;
     let rolling = running(&node.docker, "rolling")?;
-    let said = node
-        .cli
-        .fails_with_input(&["secret", "update", "--wait", "key", "-"], b"five")?;
-    ensure!(
-        said.contains("version 5 of key is missing from 1 of"),
-        "{said}"
-    );
+    let said = (node.cli).run_with_input(&["secret", "update", "key", "-"], b"five")?;
+    ensure!(said.code == 0 && said.err().contains("warning"), "{said:?}");
     has_said(&node.docker, "rolling", &["five", "four"])?;
     ensure!(running(&node.docker, "rolling")? != rolling, "not replaced");
     ensure!(running(&node.docker, "pin")? == pinned, "replaced");
@@ -223,7 +222,7 @@ fn bad_data_is_rolled_back(node: &Waxseal) -> Result<()> {
     has_said(&node.docker, "picky", &["ready"])?;
     for (data, lines) in [("bad", 2), ("worse", 3)] {
         node.cli
-            .ok_with_input(&["secret", "update", "pw", "-"], data.as_bytes())?;
+            .fails_with_input(&["secret", "update", "pw", "-"], data.as_bytes())?;
         has_said(&node.docker, "picky", &vec!["ready"; lines])?;
     }
     let history = node.cli.ok(&["secret", "history", "pw"])?;
