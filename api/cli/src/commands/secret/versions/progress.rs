@@ -32,9 +32,18 @@ pub(super) struct Progress {
     last_count: Option<(Instant, String)>,
     /// The end of the last monitoring period that was announced.
     announced_until: Option<Instant>,
+    /// True if the command changed several objects, so that a version number needs a name.
+    has_several: bool,
 }
 
 impl Progress {
+    pub(super) fn new(objects: usize) -> Progress {
+        Progress {
+            has_several: objects > 1,
+            ..Progress::default()
+        }
+    }
+
     pub(super) fn print(&mut self, found: &Versions, has_advanced: bool) {
         for line in self.task_lines(found) {
             // A closed pipe must not end the wait, because the exit code would then be 0.
@@ -60,7 +69,9 @@ impl Progress {
                 note => format!(" ({note})"),
             };
             let (name, node, version) = (&task.name, &task.node, shown_version(task));
-            let line = shown(&format!("{name} on {node}: version {version}{note}"));
+            let of = self.has_several.then(|| format!(" of {}", found.name));
+            let of = of.unwrap_or_default();
+            let line = shown(&format!("{name} on {node}: version {version}{of}{note}"));
             if self.task_lines.insert((found.id.clone(), line.clone())) {
                 lines.push(line);
             }

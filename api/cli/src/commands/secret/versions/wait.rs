@@ -144,7 +144,7 @@ impl<'a> Watcher<'a> {
             objects: objects.collect(),
             queue: (0..wanted.len()).collect(),
             polls: 0,
-            progress: Progress::default(),
+            progress: Progress::new(wanted.len()),
             delay: ends_if_stalled.then_some(Duration::ZERO),
         }
     }
