@@ -64,6 +64,7 @@ fn update_of(content: &[u8]) -> Result<usize> {
 fn kill_during_update(
     swarm: &mut EngineSwarm,
     update: usize,
+    flags: &[&str],
     victim: Victim,
     after: Duration,
 ) -> Result<Output> {
@@ -76,8 +77,8 @@ fn kill_during_update(
         .cli
         .clone();
     let said = thread::scope(|scope| {
-        let updating = scope
-            .spawn(move || cli.run_with_input(&["secret", "update", "key", "-"], &data(update)));
+        let words = [&["secret", "update", "--detach"], flags, &["key", "-"]].concat();
+        let updating = scope.spawn(move || cli.run_with_input(&words, &data(update)));
         thread::sleep(after);
         match victim {
             Victim::Engine => swarm.engines[target].kill_with_containerd()?,
@@ -140,9 +141,9 @@ fn nothing_left(pid: &Value) -> Result<()> {
     Ok(())
 }
 
-fn serve(docker: &Cli, (name, image, script): (&str, &str, &str)) -> Result<()> {
-    let words = "--secret key --network host --mode global --stop-signal KILL";
-    create(docker, name, words, &[image, "sh", "-c", script])
+fn serve(docker: &Cli, (name, image, script): (&str, &str, &str), flags: &str) -> Result<()> {
+    let words = format!("--secret key --network host --mode global --stop-signal KILL {flags}");
+    create(docker, name, words.trim_end(), &[image, "sh", "-c", script])
 }
 
 /// Checks that an update that is interrupted by a kill still ends with one version everywhere, and
@@ -150,11 +151,12 @@ fn serve(docker: &Cli, (name, image, script): (&str, &str, &str)) -> Result<()> 
 fn survives(
     swarm: &mut EngineSwarm,
     known: &mut BTreeMap<u64, usize>,
+    flags: &[&str],
     (victim, after): (Victim, u64),
     services: usize,
 ) -> Result<()> {
     let update = known.values().max().map_or(0, |last| last + 1);
-    let said = kill_during_update(swarm, update, victim, Duration::from_millis(after))?;
+    let said = kill_during_update(swarm, update, flags, victim, Duration::from_millis(after))?;
     let what = format!("{victim:?} killed {after} ms after the begin of update {update}");
     let (version, has) = one_version(&swarm.managers.nodes[0], services).context(what.clone())?;
     println!("{what}: version {version}; {} {}", said.out(), said.err());
@@ -173,19 +175,26 @@ fn a_killed_update_leaves_all_tasks_with_one_version() -> Result<()> {
         let docker = swarm.docker().clone();
         docker.ok_with_input(&["secret", "create", "key", "-"], &data(0))?;
         for service in SERVICES {
-            serve(&docker, service)?;
+            serve(&docker, service, "")?;
         }
         let services = SERVICES.len();
         let mut known = BTreeMap::from([one_version(&swarm.managers.nodes[0], services)?]);
         for round in 0..if long_run() { LONG_ROUNDS } else { 1 } {
             for (victim, after) in KILLS {
                 let kill = (victim, after + round * LATER);
-                survives(&mut swarm, &mut known, kill, services)?;
+                survives(&mut swarm, &mut known, &[], kill, services)?;
             }
         }
-        serve(&docker, HOLDERS)?;
+        serve(&docker, HOLDERS, "--label waxseal.secrets=inplace")?;
         one_version(&swarm.managers.nodes[0], services + 1)?;
-        survives(&mut swarm, &mut known, COVERED, services + 1)?;
+        // Without a trial, the holders get the update at a known time.
+        survives(
+            &mut swarm,
+            &mut known,
+            &["--immediate"],
+            COVERED,
+            services + 1,
+        )?;
         ensure!(known.len() > KILLS.len() / 2, "{known:?}");
         docker.ok(&["service", "rm", "containers", "native", "holders"])?;
         eventually("all tasks have ended", SOON, || {
