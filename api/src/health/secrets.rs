@@ -118,7 +118,7 @@ impl<'a> Versioned<'a> {
                 && !delivery_state(state, task, object).is_pending()
         })?;
         let text = format!(
-            "task {} keeps a value of {} {} that no longer works",
+            "task {} still has a value of {} {} that no longer works",
             task_name(task),
             self.kind,
             self.name

@@ -1,6 +1,6 @@
 //! Retains a stack's secret or config if its value isn't the one that the stack supplied.
 //!
-//! After an update or a rollback, the stack's file or source has other data than the tasks use.
+//! After an update or a rollback, the tasks' data differs from the stack's file or source.
 //! `docker stack rm` keeps volumes, which may depend on the value in use. The history is therefore
 //! retained, and the stack's next deploy continues it as if the object had never been removed.
 

@@ -67,7 +67,7 @@ impl Retained {
         self.removed_in != 0
     }
 
-    /// Returns what messages call the object.
+    /// Returns the term that messages use for the object.
     pub(crate) fn noun(&self) -> &'static str {
         match self.kind {
             Kind::Secret => "removed secret",

@@ -185,7 +185,7 @@ fn retained(cx: &Context, values: &[RetainedValue]) -> Markup {
         p {
             "When you remove a generated secret or an ACME certificate, the cluster keeps its \
              value "
-            "for a while. It does the same for a stack's secret or config whose value isn't in its \
+            "for a while. It does the same for a stack's secret or config that differs from its \
              file. If you create the same object again, it gets that value back."
         }
     };

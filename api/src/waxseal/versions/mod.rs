@@ -302,7 +302,7 @@ fn versions(
     })
 }
 
-/// Returns how long a service's own settings can keep a healthy rollout between two tasks.
+/// Returns how long a service's own settings can delay a healthy rollout between tasks.
 fn delay_secs(service: &Service) -> u64 {
     let spec = service.spec();
     let labels = spec.annotations().labels.iter();

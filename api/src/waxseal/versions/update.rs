@@ -28,8 +28,8 @@ use crate::{
     waxseal::sources::supply,
 };
 
-/// How often a request is planned again after another request changed or created one of its
-/// objects. The next attempt doesn't insist on the versions that it read, so it can't starve.
+/// How many times a request is replanned because another request changed or created one of its
+/// objects. After that, it no longer requires the versions to be unchanged, so it can't starve.
 const MAX_CONFLICTS: usize = 5;
 
 /// A request to change several objects of one kind.
@@ -47,7 +47,7 @@ type Results = BTreeMap<usize, CurrentVersion>;
 /// A checked command.
 struct Step {
     op: Op,
-    /// The objects that it changes, in the command's order, with their versions before it.
+    /// The objects that the command changes, in order, with their previous versions.
     objects: Results,
 }
 
@@ -179,7 +179,7 @@ impl Update<'_> {
         }
         let checked = changes.iter().zip(is_exempt).filter(|(_, exempt)| !exempt);
         (state.versions()).check_not_rejected(checked.map(|(change, _)| change))?;
-        // Last, so that no task gets new data unless every config exists.
+        // This comes last, so that no task gets new data unless every config exists.
         if !objects.is_empty() {
             let op = self.command(state, changes, created)?;
             steps.push(Step { op, objects });

@@ -31,7 +31,7 @@ const BATCH_SIZE: usize = 256;
 const COALESCE_DELAY: Duration = Duration::from_millis(20);
 /// How long a report on reads waits for another status, so that both need only one Raft write.
 const READS_DELAY: Duration = Duration::from_millis(60);
-/// How often to repeat that an identity is stale. Managers ignore that below feature level 19.
+/// How often to report a stale identity again. Managers ignore the report below feature level 19.
 const STALE_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The latest status of each running or finished task on this node, and which are still unsent.

@@ -116,7 +116,7 @@ impl Timing {
     }
 }
 
-/// Accounts for a time without watches.
+/// Accounts for a period in which the files weren't watched.
 ///
 /// A read of a newer certificate is never assumed. A program that rereads will also read the next
 /// one, which arrives in time. A task that has been running without a read isn't expected to start
@@ -129,7 +129,8 @@ pub(super) fn after_gap(reads: Reads, record: &Record) -> Reads {
     }
 }
 
-/// Shortens a delay for tiny lifetimes, so that half of the last sixth remains for a replacement.
+/// Caps a delay at a twelfth of the certificate's lifetime. A task is replaced in the last sixth of
+/// the lifetime, so this leaves half of that time for the replacement.
 fn scaled(delay: Duration, certificate: Lease) -> Duration {
     delay.min(Duration::from_millis(certificate.lifetime_ms / 12))
 }
@@ -140,7 +141,7 @@ mod tests {
 
     use super::*;
 
-    /// Returns a certificate that arrives at this second and is valid for 600.
+    /// Returns a certificate that arrives at the given second and is valid for 600 seconds.
     fn lease(received: u32) -> Lease {
         Lease {
             received_boot_ms: u64::from(received) * 1000,

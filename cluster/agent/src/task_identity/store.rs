@@ -74,7 +74,7 @@ struct Entry {
     /// When the current revision was written, until the earlier revisions are pruned.
     switched_at: Option<Instant>,
     reads: CertificateWatch,
-    /// True if the log says that the files aren't watched.
+    /// True if the failure to watch the files has already been logged.
     has_warned: bool,
 }
 

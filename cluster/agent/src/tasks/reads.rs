@@ -138,7 +138,7 @@ struct Evidence {
     access: Access,
     /// The last version that the task read, if it certainly hasn't read another one since.
     last_read: Option<u64>,
-    /// The rewrites when this daemon last saw `version` in the files.
+    /// The rewrite counts from when this daemon last saw `version` in the files.
     rewrites: Option<Rewrites>,
 }
 
@@ -334,7 +334,7 @@ mod tests {
         }
     }
 
-    /// Each step also has the total and the opened number of rewrites.
+    /// Each step also has the values of `Rewrites::total` and `Rewrites::opened`.
     fn after_rewrites(steps: &[(u64, Access, u64, u64)]) -> Access {
         let mut evidence = Evidence::default();
         for &(version, access, total, opened) in steps {

@@ -371,7 +371,7 @@ impl TaskUpdater {
         let (process, files_of, health_check_millis) =
             task_main_process(&self.context, task, status).await?;
         if let Some(start) = self.start.take() {
-            // The files must not change before it's known what their watches have missed.
+            // Don't change the files until it's known whether their watches missed any reads.
             let _ = start.await;
         }
         self.report.health_check_millis = health_check_millis;

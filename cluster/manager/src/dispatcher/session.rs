@@ -159,7 +159,7 @@ impl Session {
         left.map_or(period, |left| period.min(left + AWAITED_BEAT_MARGIN))
     }
 
-    /// Asks for a heartbeat just after this much time has passed.
+    /// Requests a heartbeat just after the given delay.
     pub(crate) fn await_beat(&self, delay: Duration) {
         self.beat.lock().awaited = self.awake_clock.now().checked_add(delay);
     }

@@ -172,7 +172,7 @@ impl State {
         self.deploy_again(created, PayloadId::secret(&id), data, &author, stamp)
     }
 
-    /// Supplies the data of a new object that has its retained history back, as if the object had
+    /// Supplies data to a new object whose retained history was restored, as if the object had
     /// never been removed. The data becomes a version only if it has changed since the last deploy.
     fn deploy_again(
         &mut self,

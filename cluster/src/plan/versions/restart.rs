@@ -81,7 +81,8 @@ pub(super) fn kept_node<'t>(view: &ServiceView<'_>, old: &'t Task, last: &Task) 
         old.contents().keeps_node && is_early
             || (view.attempts(old)).any(|it| it.was_watched() && it.changed_at().is_some())
     };
-    // A task that can't get its files in any other way moves if its node can't start tasks.
+    // If a task must be replaced to get its files, but its node can't start tasks, the replacement
+    // can run on another node.
     let is_node_broken = outcome(last) == Outcome::Lost;
     let stays = if is_final(old) {
         exited_on_its_own(old) && has_failed_in_rollout()

@@ -35,7 +35,8 @@ pub(crate) fn inherit(state: &State, service: &Service, slot: &[&Task], new: &mu
     let old = slot.iter().find(runs).unwrap_or(last);
     let view = ServiceView::new(state, service);
     new.contents = inherited_versions(&view, old, new);
-    // A replica that keeps failing may have a broken node, but a crash is no reason to leave data.
+    // A replica that keeps failing may be on a broken node, but a crash doesn't justify moving it
+    // away from the data in its mounts.
     let is_failing = is_final(old)
         && new.contents().failures.is_some()
         && (outcome(old) == Outcome::Lost || old.spec().container().mounts.is_empty());

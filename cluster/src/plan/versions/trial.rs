@@ -36,7 +36,7 @@ use crate::{
 /// Minimum session length, which gives the node time to send its queued reports.
 const MIN_CONTACT: Duration = Duration::seconds(4);
 
-/// How often to check for an awaited heartbeat. The interval grows as the heartbeat gets later.
+/// How often to check for an awaited heartbeat. The interval grows while it's overdue.
 const MIN_POLL_INTERVAL: Duration = Duration::milliseconds(50);
 const MAX_POLL_INTERVAL: Duration = Duration::milliseconds(500);
 

@@ -20,17 +20,18 @@ use crate::{
 /// How long a program has to read a new version, unless its service's `monitor` label is longer.
 const READ_TIMEOUT: Duration = Duration::seconds(15);
 
-/// Services whose time ends this close together take their turns by size instead.
+/// Services whose read deadlines are this close together are ordered by size instead of by
+/// deadline.
 const SAME_TIME: Duration = Duration::seconds(2);
 
-/// One more service may start its trial concurrently each time this many have passed theirs.
+/// Each time this many services pass their trials, one more concurrent trial is allowed.
 const PASSES_PER_TURN: usize = 8;
 
 /// One service's tasks that have yet to read a version, and that haven't been marked.
 struct Readers<'a> {
     view: &'a ServiceView<'a>,
     version: &'a VersionRecord,
-    /// The tasks whose time is up.
+    /// The tasks that have missed their read deadline.
     due: Vec<&'a Task>,
     /// True if the service's first replacement in a trial is due or almost due.
     starts_trial: bool,

@@ -78,7 +78,7 @@ impl FileWatch {
         (self.update(|watch| watch.access)).unwrap_or(Access::Possible)
     }
 
-    /// Returns the reason that the file isn't watched after all. A new watch may succeed.
+    /// Returns the error if the watch couldn't be added. A new watch may succeed.
     pub fn error(&self) -> Option<&Arc<WatchError>> {
         self.0.as_ref().err()
     }
@@ -126,7 +126,7 @@ impl FileWatch {
         self.update(|watch| watch.own = own);
     }
 
-    /// Uses the watch after handling all queued events.
+    /// Handles all queued events, and then calls `change` with the watch.
     fn update<T>(&self, change: impl FnOnce(&mut Watch) -> T) -> Option<T> {
         let id = self.0.as_ref().ok()?;
         INOTIFY.get()?.drain().get_mut(id).map(change)

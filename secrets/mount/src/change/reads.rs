@@ -25,16 +25,16 @@ pub struct ReadTracker {
     files: Mutex<HashMap<u64, TrackedFile>>,
 }
 
-/// How often a tracker has seen the content of a file replaced.
+/// How many times a tracker has seen a file's content replaced.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Rewrites {
-    /// The number of replaced contents.
+    /// The number of times that the content was replaced.
     pub total: u64,
-    /// How many of them a process may have opened.
+    /// How many of those earlier contents a process may have opened.
     pub opened: u64,
 }
 
-/// How often each of a task's files had been opened at one moment.
+/// A snapshot of how many times each of a task's files has been opened.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Opens(HashMap<u64, u32>);
 

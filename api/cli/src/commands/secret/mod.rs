@@ -77,8 +77,8 @@ pub(crate) enum ConfigCommand {
     /// Remove configs that aren't used by any service
     #[command(visible_alias = "remove")]
     #[command(after_help = "\
-If a stack's config doesn't have the data in its file, its versions are retained for 30 days. The
-stack's next deploy continues with them.")]
+If a stack's config differs from the file that it was deployed from, its versions are retained for
+30 days. The stack's next deploy reuses them.")]
     Rm(RemoveArgs),
     #[command(flatten)]
     Shared(SharedCommand),
@@ -87,7 +87,7 @@ stack's next deploy continues with them.")]
 // These commands have the same flags for secrets and configs.
 #[derive(Debug, Subcommand)]
 pub(crate) enum SharedCommand {
-    /// Update the data of secrets, and roll it back if a task fails
+    /// Update secret data, and roll it back if a task fails
     Update(UpdateArgs),
     /// List the versions of a secret, newest first
     History(ShowArgs),
@@ -104,7 +104,7 @@ pub(crate) enum SharedCommand {
 /// Adapts the help of a [`SharedCommand`], which describes secrets, to `waxseal config`.
 pub(crate) fn config_help(command: clap::Command) -> clap::Command {
     match command.get_name() {
-        "update" => command.about("Update the data of configs, and roll it back if a task fails"),
+        "update" => command.about("Update config data, and roll it back if a task fails"),
         "history" => command.about("List the versions of a config, newest first"),
         "allow" => command.about("Show or change which services may use a config"),
         _ => command,

@@ -45,7 +45,7 @@ pub(crate) struct UpdateArgs {
     /// A name and a file with the new data (default: - for standard input), or NAME=FILE pairs
     #[arg(required = true, value_name = "NAME [FILE] | NAME=FILE")]
     items: Vec<String>,
-    /// Create the objects that don't exist; ID prefixes then don't match
+    /// Create any objects that don't exist; disables matching by ID prefix
     #[arg(long)]
     create: bool,
     #[arg(long, help = dry_run::HELP)]
@@ -64,7 +64,7 @@ pub(super) struct RolloutArgs {
     /// setting or a service's labels say otherwise
     #[arg(long)]
     pub(super) safe: bool,
-    /// The old data no longer works: skip the trial, and never roll back automatically
+    /// Skip the trial, and never roll back automatically; use this if the old data no longer works
     #[arg(long, conflicts_with = "safe")]
     pub(super) immediate: bool,
     /// Replace tasks instead of updating their files, without waiting to see whether they read

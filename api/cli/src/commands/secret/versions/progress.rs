@@ -13,11 +13,12 @@ use waxseal_cluster::{counted, exact_duration};
 use super::{shown_version, task_note};
 use crate::output::{self, shown};
 
-/// Maximum number of lines about single tasks, which is about one screen. Counts follow.
+/// Maximum number of lines for individual tasks (about one screen). After that, only task counts
+/// are printed.
 const MAX_TASK_LINES: usize = 40;
 /// Maximum number of reasons that are shown for one service's pending tasks.
 const MAX_REASONS: usize = 8;
-/// Minimum time between two counts.
+/// Minimum time between printed task counts.
 const COUNT_INTERVAL: Duration = Duration::from_secs(10);
 
 /// What has already been printed.
@@ -141,7 +142,7 @@ impl Progress {
     }
 
     fn announce_monitoring(&mut self, tasks: &[TaskVersion]) {
-        // A pending task counts down the time for its read instead.
+        // For a pending task, the countdown is the time left to read the file instead.
         let monitored = tasks.iter().filter(|task| !task.pending);
         let now = Instant::now();
         if let Some(secs @ 1..) = monitored.filter_map(|task| task.monitoring_secs).max()

@@ -23,13 +23,13 @@ use crate::{
     wait::Wait,
 };
 
-/// How long the leader gets to act on a failure, which covers an election.
+/// How long to wait for the leader to act on a failure. This is long enough for an election.
 const ROLLBACK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Without `--timeout`, how long a rollout can go without progress, apart from configured delays.
 const STALL_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 
-/// Maximum number of tasks per slot that can make progress. More tasks indicate a restart loop.
+/// Maximum number of tasks per slot that count as progress. More tasks indicate a restart loop.
 const MAX_TASKS_PER_SLOT: usize = 3;
 
 /// Maximum number of unfinished objects that one poll reads, so that a large import sends about 50
@@ -230,8 +230,8 @@ struct Reached {
 }
 
 impl Milestones {
-    /// Returns true if a task has received the version or started with it, has stopped being
-    /// pending, or has a countdown that advanced, which it doesn't while the task starts.
+    /// Returns true if a task has received the version or started with it, is no longer pending, or
+    /// has a countdown that advanced. A countdown doesn't advance while its task is starting.
     fn advance(&mut self, found: &Versions) -> bool {
         let mut has_advanced = false;
         for task in (found.tasks.iter()).filter(|task| task.version == found.version) {
