@@ -9,7 +9,8 @@ use waxseal_secrets::Kind;
 use crate::{
     PayloadId, State,
     objects::{
-        Annotations, Config, Driver, Secret, VersionHistory, names::name_of, templates::is_template,
+        Annotations, Config, Driver, Secret, VersionHistory, VersionRecord, names::name_of,
+        templates::is_template,
     },
     secret_name,
     state::{
@@ -35,9 +36,11 @@ impl VersionHistory {
     /// Returns true if a deployed file followed an update, but hasn't passed all of its trials. After
     /// a failed deploy, services still use the updated value.
     fn may_still_use_update(&self) -> bool {
-        let previous = self.rollback_target().and_then(|it| self.version(it));
-        (self.current()).is_some_and(|version| version.deployed && !version.trials.is_empty())
-            && previous.is_some_and(|version| !version.deployed && version.number != FIRST_VERSION)
+        let is_untried = |version: &VersionRecord| version.deployed && !version.trials.is_empty();
+        let mut usable = (self.by_usefulness().into_iter()).filter(|it| self.is_usable(it));
+        self.current().is_some_and(is_untried)
+            && (usable.find(|version| !is_untried(version)))
+                .is_some_and(|version| !version.deployed && version.number != FIRST_VERSION)
     }
 
     /// Ends all rollouts, because their services are gone, and makes the working version current.
