@@ -2322,7 +2322,7 @@ pub struct Service {
     /// deploy updates it too. Requires feature level 19.
     #[prost(message, repeated, tag = "440")]
     pub deployed: ::prost::alloc::vec::Vec<ObjectVersion>,
-    /// The same for `previous_spec`.
+    /// Like `deployed`, but for `previous_spec`.
     #[prost(message, repeated, tag = "441")]
     pub previous_deployed: ::prost::alloc::vec::Vec<ObjectVersion>,
     /// The state version of the latest update or rollback that a client requested at feature level 19.
@@ -2567,6 +2567,22 @@ pub struct Task {
     /// `Cluster.native_limit`. Only filled in when a native task is sent.
     #[prost(enumeration = "NativePolicy", tag = "370")]
     pub native_limit: i32,
+    /// Requires feature level 19. Not sent to nodes.
+    #[prost(message, repeated, tag = "440")]
+    pub first_reads: ::prost::alloc::vec::Vec<FirstRead>,
+}
+/// Tracks when a task first reads one of its secrets or configs.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FirstRead {
+    #[prost(string, tag = "1")]
+    pub object_id: ::prost::alloc::string::String,
+    /// When the node first reported a read, by the leader's clock.
+    #[prost(message, optional, tag = "2")]
+    pub at: ::core::option::Option<::prost_types::Timestamp>,
+    /// How long the task may run before that read, judging by its predecessor. Zero if no read is
+    /// expected.
+    #[prost(uint32, tag = "3")]
+    pub expected_millis: u32,
 }
 /// Which identity files a task gets.
 #[derive(Clone, PartialEq, ::prost::Message)]

@@ -287,12 +287,49 @@ fn a_rejected_file_does_not_come_back_without_a_trial() {
 }
 
 #[test]
+fn a_rejected_file_is_retried_only_once_the_service_that_it_broke_exists_again() {
+    use crate::objects::{Rejection, RemoveService, rejection::Cause};
+    let (mut state, file) = (cluster(), file(Kind::Secret));
+    let create = |state: &mut State, name: &str| {
+        let mut spec = service_spec(name, &[(file.id(state).as_str(), file.name)], &[]);
+        let labels = &mut spec.annotations.as_mut().unwrap().labels;
+        labels.insert(STACK_LABEL.into(), file.stack.into());
+        run(state, create_service(name, spec)).unwrap();
+        let now = time::OffsetDateTime::UNIX_EPOCH;
+        for op in crate::plan::plan_versions(state, &|_| None, now).ops {
+            run(state, op).unwrap();
+        }
+    };
+    file.deploy(&mut state, "good");
+    create(&mut state, "b");
+    file.deploy(&mut state, "bad");
+    let mut op = versions(&file.id(&state), Change::Rollback(0));
+    op.changes[0].problem = "task failed".into();
+    op.changes[0].rejection = Some(Rejection {
+        cause: Cause::TaskFailed.into(),
+        service_name: "b".into(),
+        task_id: "t1".into(),
+    });
+    run(&mut state, Op::ChangeVersions(op)).unwrap();
+    let service_id = "b".into();
+    run(&mut state, Op::RemoveService(RemoveService { service_id })).unwrap();
+    file.remove(&mut state);
+    let deploy = command(2000, file.op(&state, "bad"));
+    state.apply(deploy).unwrap();
+    create(&mut state, "a");
+    assert_eq!(file.current(&state), (1, "good".into()));
+    create(&mut state, "b");
+    assert_eq!(file.current(&state), (2, "bad".into()));
+}
+
+#[test]
 fn an_updated_value_is_retained_if_the_file_that_follows_it_never_passed_its_trial() {
     let (mut state, file) = (cluster(), file(Kind::Secret));
     file.deploy(&mut state, "first");
     let spec = service_spec("web_app", &[(file.id(&state).as_str(), file.name)], &[]);
     run(&mut state, create_service("app", spec)).unwrap();
     file.update(&mut state, "rotated");
+    file.deploy(&mut state, "a draft");
     file.deploy(&mut state, "second");
     let service_id = "app".into();
     let remove = crate::objects::RemoveService { service_id };
@@ -303,8 +340,8 @@ fn an_updated_value_is_retained_if_the_file_that_follows_it_never_passed_its_tri
     }
     file.remove(&mut state);
     file.deploy(&mut state, "second");
-    assert_eq!(file.current(&state), (3, "second".into()));
-    file.change(&mut state, Change::Rollback(0), "");
+    assert_eq!(file.current(&state), (4, "second".into()));
+    file.change(&mut state, Change::Rollback(2), "");
     assert_eq!(file.current(&state), (2, "rotated".into()));
 }
 

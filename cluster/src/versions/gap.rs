@@ -123,6 +123,7 @@ impl Versions<'_> {
     pub(crate) fn insert_order(self, task: &mut Task) {
         let (changed, check) = self.order_for_node(task);
         let is_safe = self.has_safe_version(task);
+        task.first_reads.clear();
         if task.contents.is_some() || check != 0 {
             let order = task.contents.get_or_insert_default();
             (order.changed, order.check) = (changed, check);

@@ -10,6 +10,7 @@
 //! | What its node *confirmed* | `VersionReport` | The node |
 //! | Which changes the task *received* | `TaskVersions.received` | Task creation or a confirmation |
 //! | Whether the task has *read* each change | `TaskVersions.awaited_reads` | A report or `MarkUnread` |
+//! | When the task first read each file | `Task.first_reads` | Task creation or a report |
 //! | Which versions a spec was *deployed* with | `Service.deployed` | A deploy or a service update |
 //!
 //! A task *holds* the versions that its node confirmed, or those that it started with. Status
@@ -57,7 +58,7 @@ pub use orders::{
 };
 pub(crate) use orders::{order_number, version_in};
 pub(crate) use policy::{has_label, parse_labels, policy_of, update_monitor};
-pub(crate) use reads::{awaited_read, lacks_read};
+pub(crate) use reads::{awaited_read, first_read, lacks_read};
 pub(crate) use received::{held_versions, last_received_change};
 pub(crate) use rejection::ROLLED_BACK;
 pub(crate) use supplied::Supplied;

@@ -4,7 +4,8 @@ use super::{Versions, held_version, objects_of, report_of};
 use crate::{
     PayloadId, RELEASE_0_4_LEVEL, RELEASE_0_6_LEVEL,
     objects::{
-        AwaitedRead, NodeState, ReadState, Task, TaskStatus, VersionReport, nodes::node_state,
+        AwaitedRead, FirstRead, NodeState, ReadState, Task, TaskStatus, VersionReport,
+        nodes::node_state,
     },
     state::{feature_level::reported_feature_level, meta::Stamp},
 };
@@ -13,6 +14,22 @@ use crate::{
 pub(crate) fn awaited_read<'a>(task: &'a Task, object_id: &str) -> Option<&'a AwaitedRead> {
     let mut reads = task.contents().awaited_reads.iter();
     reads.find(|read| read.object_id == object_id)
+}
+
+pub(crate) fn first_read<'a>(task: &'a Task, object_id: &str) -> Option<&'a FirstRead> {
+    (task.first_reads.iter()).find(|read| read.object_id == object_id)
+}
+
+/// Records the time of each file's first read since the task started.
+fn record_first_reads(old: &Task, new: &mut Task, stamp: &Stamp) {
+    for PayloadId { id, .. } in objects_of(old) {
+        let mut read = first_read(new, id).cloned().unwrap_or_default();
+        if read.at.is_none() && reported_read(new, id) == ReadState::Read {
+            (read.object_id, read.at) = (id.to_owned(), Some(stamp.time));
+            new.first_reads.retain(|other| other.object_id != id);
+            new.first_reads.push(read);
+        }
+    }
 }
 
 /// Returns true if a task may have read an earlier version, and its node has seen no read of the
@@ -63,7 +80,11 @@ impl Versions<'_> {
 
     /// Starts waiting for reads of the files that a report confirms, and records the first reads.
     pub(crate) fn record_reads(self, old: &Task, new: &mut Task, stamp: &Stamp) {
-        if new.contents.is_none() || !self.state.enforces_versions() {
+        if !self.state.enforces_versions() {
+            return;
+        }
+        record_first_reads(old, new, stamp);
+        if new.contents.is_none() {
             return;
         }
         let completed = |task| report_of(task).map_or(0, |report| report.changed);

@@ -81,7 +81,8 @@ fn explain(state: &State, task: &Task, object: PayloadId<'_>, delivery: Delivery
         (DeliveryState::Ignored(blocker), _) => {
             return format!(
                 "it hasn't read the file, and can't be replaced because {blocker}; make its program \
-                 reload the file, or run `docker service update --force {service}`"
+                 reload the file, or run `{}`",
+                blocker.command(&task.service_annotations().name)
             );
         }
         (DeliveryState::Undeployed, _) => {
@@ -98,7 +99,7 @@ fn explain(state: &State, task: &Task, object: PayloadId<'_>, delivery: Delivery
             "the task will be replaced, because it hasn't read the file"
         }
         (DeliveryState::Replaced, None) => "the task will be replaced",
-        (DeliveryState::Waiting, _) => "waiting while another task tries the new data",
+        (DeliveryState::Waiting, _) => "waiting for the trials of the new data to pass",
         (DeliveryState::Stopping, _) => "the task is stopping",
         (DeliveryState::Offline, _) => "its node is offline",
         (DeliveryState::Unchecked, _) => {

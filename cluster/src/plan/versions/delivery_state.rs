@@ -156,7 +156,17 @@ impl ServiceView<'_> {
         } else if !self.is_overdue(task, object) {
             DeliveryState::Unread
         } else {
-            (self.restart_blocker(task)).map_or(DeliveryState::Replaced, DeliveryState::Ignored)
+            let is_repeated = |lost: &Task| lost.contents().failures.is_some();
+            match self.restart_blocker(task) {
+                None => DeliveryState::Replaced,
+                // After one failure, the other replica's restart may still pass the trial.
+                Some(RestartBlocker::OtherReplica)
+                    if !self.lost_replicas(task).any(is_repeated) =>
+                {
+                    DeliveryState::Waiting
+                }
+                Some(blocker) => DeliveryState::Ignored(blocker),
+            }
         }
     }
 

@@ -15,6 +15,7 @@ mod model;
 mod monitor;
 mod restart;
 mod retry;
+mod startup;
 mod status;
 mod succession;
 #[cfg(test)]

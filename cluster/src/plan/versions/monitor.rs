@@ -142,8 +142,8 @@ impl Attempt<'_> {
     pub(super) fn monitored_until(&self) -> Option<OffsetDateTime> {
         let task = self.task;
         let began = running_since(task).max(self.changed_at())?;
-        let began =
-            (self.read_deadline().or(self.reaction_start())).map_or(began, |at| at.max(began));
+        let read = (self.read_deadline().or(self.reaction_start())).or(self.startup_end());
+        let began = read.map_or(began, |at| at.max(began));
         let has_run = task.running_since.is_some() || observed_state(task) == TaskState::Running;
         (has_run && !self.view.awaits_image_check(task)).then(|| after(began, self.period()))
     }

@@ -25,6 +25,7 @@ use crate::{
         scheduler::obstacle::fits_successor,
         task::exited_on_its_own,
     },
+    shell_word,
     versions::{awaited_read, lacks_read, objects_of},
 };
 
@@ -60,6 +61,20 @@ impl fmt::Display for RestartBlocker {
                 "its update order is start-first, and its node can't run a second task for it"
             }
         })
+    }
+}
+
+impl RestartBlocker {
+    /// Returns the command with which an operator can replace the task anyway.
+    pub fn command(self, service_name: &str) -> String {
+        let order = match self {
+            RestartBlocker::Overlap => "--update-order stop-first ",
+            _ => "",
+        };
+        format!(
+            "docker service update {order}--force {}",
+            shell_word(service_name)
+        )
     }
 }
 
@@ -145,7 +160,7 @@ impl ServiceView<'_> {
             RestartBlocker::NeverRestarts
         } else if is_update_paused(self.state, self.service) {
             RestartBlocker::UpdatePaused
-        } else if self.needs_restart(task) && self.has_lost_other_replica(task) {
+        } else if self.needs_restart(task) && self.lost_replicas(task).next().is_some() {
             RestartBlocker::OtherReplica
         } else if fits(starts_first(self.service)) || self.is_being_replaced(task) {
             return None;
@@ -157,17 +172,18 @@ impl ServiceView<'_> {
         Some(blocker)
     }
 
-    /// Returns true if a trial's new task couldn't run in another slot. This task's replacement may
-    /// not be able to either.
-    fn has_lost_other_replica(&self, task: &Task) -> bool {
+    /// Returns a trial's new tasks that couldn't run in other slots. This task's replacement may not
+    /// be able to either.
+    pub(super) fn lost_replicas(&self, task: &Task) -> impl Iterator<Item = &Task> {
         let on_trial = objects_of(task).filter(|object| self.version_on_trial(*object).is_some());
-        let mut attempts = on_trial.flat_map(|object| self.current_attempts(object));
-        attempts.any(|attempt| {
+        let attempts = on_trial.flat_map(|object| self.current_attempts(object));
+        let lost = attempts.filter(|attempt| {
             let other = attempt.task;
             (other.slot != task.slot || task.slot == 0 && other.node_id != task.node_id)
                 && attempt.changed_at().is_none()
                 && attempt.evidence() == Evidence::Deferred
-        })
+        });
+        lost.map(|attempt| attempt.task)
     }
 
     /// Returns true if a task has an outdated spec, or its successor already exists.

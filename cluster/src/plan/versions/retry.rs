@@ -12,6 +12,7 @@ use super::{
 use crate::{
     State,
     objects::{Service, Task, command::Op, version_change::Change},
+    plan::times::opt_date_time,
     version_of,
 };
 
@@ -28,8 +29,8 @@ pub(crate) fn awaits_retry(state: &State, service: &Service) -> bool {
 
 impl ServiceView<'_> {
     /// Retries a failed deploy's unchanged files after a later deploy replaces or reverts a
-    /// rejected file, or changes the spec that the failed task used. A failure rejects every file
-    /// in the deploy, even though the cause may be a single file or the spec.
+    /// rejected file, or updates the service whose task failed. A failure rejects every file in the
+    /// deploy, even though the cause may be a single file or the spec.
     pub(super) fn retry_deployed_versions(
         &self,
         now: OffsetDateTime,
@@ -77,11 +78,22 @@ impl ServiceView<'_> {
         // In the file's own stack, the latest deploy must have updated the failed service first.
         let service = self.state.service_names.get(&failure.service_name);
         let failed = service.map(|service| ServiceView::new(self.state, service));
-        let is_ready = failed.filter(|view| view.uses(object)).is_none_or(|view| {
+        // After `docker stack rm`, the failed service must exist again to take part in the trial.
+        let created_at = self
+            .state
+            .payload_meta(object)
+            .and_then(|meta| meta.created_at);
+        let was_removed = requested.is_some_and(|version| {
+            opt_date_time(version.created_at.as_ref()) < opt_date_time(created_at.as_ref())
+        });
+        let is_ready = (failed.filter(|view| view.uses(object))).map_or(!was_removed, |view| {
             let has_same_spec =
                 |task: &Task| task.id == failure.task_id && view.has_current_spec(task);
+            // Otherwise, repeating a failed deploy would roll out its spec without its file.
+            let replaces_tasks = view.is_in_stack(object)
+                && view.live_tasks().any(|task| !view.has_current_spec(task));
             (view.is_newer_than(object) || !view.is_in_stack(object))
-                && (is_silent || !view.tasks().any(has_same_spec))
+                && (is_silent || replaces_tasks || !view.tasks().any(has_same_spec))
         });
         is_fixed || is_redeployed && is_updated && is_ready
     }

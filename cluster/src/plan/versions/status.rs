@@ -20,7 +20,7 @@ use crate::{
         task::{created_at, status_time},
         times::opt_date_time,
     },
-    service_name, shell_word, task_name,
+    service_name, task_name,
 };
 
 /// Why a rollout doesn't wait for a task. No such task is going to keep an old value.
@@ -146,9 +146,9 @@ impl<'a> ServiceView<'a> {
         tasks.find_map(|task| match delivery_state(self.state, task, object) {
             DeliveryState::Ignored(blocker) => Some(format!(
                 "task {} hasn't read it, and can't be replaced because {blocker}; make its program \
-                 reload the file, or run `docker service update --force {}`",
+                 reload the file, or run `{}`",
                 task_name(task),
-                shell_word(service_name(self.service))
+                blocker.command(service_name(self.service))
             )),
             _ => None,
         })

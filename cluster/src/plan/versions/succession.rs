@@ -11,6 +11,7 @@ use super::{
     held_versions, last_received_change,
     monitor::has_health_check,
     restart::kept_node,
+    startup::expected_reads,
 };
 use crate::{
     State, held_version, is_final,
@@ -35,6 +36,7 @@ pub(crate) fn inherit(state: &State, service: &Service, slot: &[&Task], new: &mu
     let old = slot.iter().find(runs).unwrap_or(last);
     let view = ServiceView::new(state, service);
     new.contents = inherited_versions(&view, old, new);
+    new.first_reads = expected_reads(old, new);
     // A replica that keeps failing may be on a broken node, but a crash doesn't justify moving it
     // away from the data in its mounts.
     let is_failing = is_final(old)

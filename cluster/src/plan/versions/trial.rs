@@ -18,7 +18,7 @@ use super::{
 use crate::{
     PayloadId, State, is_final,
     objects::{
-        EndTrials, ReadState, Service, Task, TaskState, VersionRecord,
+        EndTrials, ReadState, Service, Task, TaskOrigin, TaskState, VersionRecord,
         command::Op,
         tasks::{is_job, is_wanted},
     },
@@ -45,7 +45,7 @@ const MAX_POLL_INTERVAL: Duration = Duration::milliseconds(500);
 pub(crate) const MAX_RESTART_WAIT: Duration = Duration::MINUTE;
 
 /// How long the other services wait for a task that isn't running with the version yet.
-const MAX_START_WAIT: Duration = Duration::minutes(2);
+pub(super) const MAX_START_WAIT: Duration = Duration::minutes(2);
 
 /// The leader's current session with a node.
 #[derive(Clone, Copy, Debug)]
@@ -363,7 +363,10 @@ impl<'a> ServiceView<'a> {
             || chosen
                 .first()
                 .is_some_and(|task| !held_back().contains(task.id.as_str()));
-        let gives_up_at = version.began().map(|at| after(at, MAX_START_WAIT));
+        // A service's turn to replace a task can come long after the rollout began.
+        let replacements = trying.iter().filter(|it| it.origin() == TaskOrigin::Update);
+        let began = (replacements.map(|task| created_at(task)).max()).max(version.began());
+        let gives_up_at = began.map(|at| after(at, MAX_START_WAIT));
         let gives_up_at = gives_up_at.filter(|at| is_starting && *at > now);
         plan.wake(gives_up_at);
         // A confined stack must not be able to delay the rotation of a secret that it doesn't own.

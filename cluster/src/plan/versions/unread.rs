@@ -18,7 +18,7 @@ use crate::{
 };
 
 /// How long a program has to read a new version, unless its service's `monitor` label is longer.
-const READ_TIMEOUT: Duration = Duration::seconds(15);
+pub(super) const READ_TIMEOUT: Duration = Duration::seconds(15);
 
 /// Services whose read deadlines are this close together are ordered by size instead of by
 /// deadline.

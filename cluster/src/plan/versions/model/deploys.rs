@@ -301,6 +301,31 @@ fn a_slow_deploy_doesnt_give_the_new_file_to_the_old_program() {
 }
 
 #[test]
+fn repeating_a_failed_deploy_doesnt_roll_out_its_spec_without_its_file() {
+    use crate::objects::update_config::FailureAction::{Pause, Rollback};
+    for action in [Pause, Rollback] {
+        let mut simulation = Simulation::new([plain(""), plain("")]);
+        for name in SERVICES {
+            simulation.world.change_service(name, |spec| {
+                spec.update.as_mut().unwrap().set_failure_action(action);
+            });
+        }
+        start(&mut simulation);
+        simulation.bad.insert("bad".into(), 1);
+        for _ in 0..3 {
+            send(&mut simulation, &["first".into(), "bad".into()], |spec| {
+                container(spec).args = vec!["new".into()];
+            });
+            assert!(!converges(&mut simulation, "a"));
+            simulation.run(&Event::Wait(90), false);
+            let tasks = simulation.world.wanted("a").into_iter();
+            let old = tasks.filter(|task| task.spec().container().args != ["new"]);
+            assert!(old.count() >= 2, "{action:?}");
+        }
+    }
+}
+
+#[test]
 fn a_file_is_retried_after_the_failed_spec_was_rolled_back() {
     let mut simulation = Simulation::new([plain(""), plain("")]);
     start(&mut simulation);

@@ -35,6 +35,8 @@ pub(super) enum Program {
     /// This many seconds after each change.
     RereadsAfter(i64),
     ReadsOnce,
+    /// Only once, this many seconds after it starts.
+    StartsSlowly(i64),
     NeverReads,
 }
 
@@ -229,9 +231,12 @@ impl Process {
 
     /// Lets the program reread its files if it's due to, and reports what it has read.
     fn read(&mut self, now: OffsetDateTime) {
-        if let Program::RereadsAfter(seconds) = self.program
-            && (now - self.written_at).whole_seconds() >= seconds
-        {
+        let delay = match self.program {
+            Program::RereadsAfter(seconds) => Some(seconds),
+            Program::StartsSlowly(seconds) if self.loaded.is_empty() => Some(seconds),
+            _ => None,
+        };
+        if delay.is_some_and(|seconds| (now - self.written_at).whole_seconds() >= seconds) {
             self.loaded.clone_from(&self.files);
         }
         let Process { task, report, .. } = self;
@@ -263,7 +268,8 @@ impl Process {
             "7: data that task {} needs was pruned",
             self.task.id
         );
-        if self.files.is_empty() && self.program != Program::NeverReads {
+        let reads_now = matches!(self.program, Program::RereadsAfter(_) | Program::ReadsOnce);
+        if self.files.is_empty() && reads_now {
             self.loaded.clone_from(&self.ordered);
         }
         let changed = self

@@ -197,7 +197,7 @@ fn check(
             Program::NeverReads => 3,
             _ if is_bad => 2,
             Program::RereadsAfter(_) => 3,
-            Program::ReadsOnce => 0,
+            Program::ReadsOnce | Program::StartsSlowly(_) => 0,
         };
         assert!(kept.count() >= least, "3: {name}");
         assert_eq!(nodes(&after), nodes(&before), "3: {name}");
@@ -288,6 +288,34 @@ fn the_monitor_label_gives_a_program_longer_to_read() {
 }
 
 #[test]
+fn a_trial_waits_for_a_program_that_starts_slowly() {
+    for entry in [Entry::Update, Entry::Replace, Entry::Deploy] {
+        for (seconds, is_bad) in [(10, false), (10, true), (45, false), (45, true)] {
+            let mut simulation = start([Program::StartsSlowly(seconds); 2], |_| ());
+            simulation.world.scale("b", 0);
+            simulation.run(&Event::Wait(120), false);
+            let before = tasks(&simulation, "a");
+            send(&mut simulation, entry, "new");
+            let crash = |process: &mut Process, _| {
+                if is_bad && process.loaded.get("pw").is_some_and(|it| it == "new") {
+                    process.state = TaskState::Failed;
+                }
+            };
+            let result = wait(&mut simulation, crash);
+            run_with(&mut simulation, 120, crash);
+            let case = format!("{entry:?} {seconds} {is_bad} {result:?}");
+            assert_eq!(is_rejected(&simulation), is_bad, "{case}");
+            assert!(is_bad || result.is_ok(), "{case}");
+            let expected = only(if is_bad { "first" } else { "new" });
+            assert_eq!(in_use(&simulation, "a", "pw"), expected, "{case}");
+            let after = tasks(&simulation, "a");
+            let kept = after.iter().filter(|(slot, task)| before[slot] == **task);
+            assert_eq!(kept.count(), if is_bad { 2 } else { 0 }, "{case}");
+        }
+    }
+}
+
+#[test]
 fn exempt_tasks_are_neither_replaced_nor_awaited() {
     for mode in ["inplace", "pin"] {
         let mut simulation = read_once(|spec| label(spec, "waxseal.secrets", mode));
@@ -367,7 +395,7 @@ fn a_task_that_fails_with_the_old_value_doesnt_reject_the_new_one() {
 
 #[test]
 fn a_replacement_that_fails_before_reading_stops_the_rollout_only_if_it_keeps_failing() {
-    for crashes in [1, usize::MAX] {
+    for (crashes, exit_code) in [(1, 1), (1, 0), (usize::MAX, 1), (usize::MAX, 0)] {
         let mut simulation = read_once(|_| ());
         let (before, left) = (tasks(&simulation, "a"), Cell::new(crashes));
         for host in &mut simulation.hosts {
@@ -377,7 +405,7 @@ fn a_replacement_that_fails_before_reading_stops_the_rollout_only_if_it_keeps_fa
         let crash = |process: &mut Process, _| {
             if process.loaded.is_empty() && left.get() > 0 {
                 left.set(left.get() - 1);
-                process.state = TaskState::Failed;
+                (process.state, process.exit_code) = (TaskState::Failed, exit_code);
             } else if process.loaded.is_empty() {
                 process.loaded.clone_from(&process.files);
             }
@@ -613,7 +641,7 @@ proptest! {
             prop_assert_eq!(in_use(&simulation, "a", "conf"), only(&own), "step {}", number);
             prop_assert_eq!(in_use(&simulation, "b", "conf"), only(&latest), "step {}", number);
             let state = &simulation.world.state;
-            let found = delivery_state(state, &simulation.world.wanted("a")[0], OBJECTS[1]);
+            let found = delivery_state(state, simulation.world.wanted("a")[0], OBJECTS[1]);
             prop_assert_eq!(found == DeliveryState::Undeployed, own != latest);
         }
     }
