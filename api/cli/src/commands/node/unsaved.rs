@@ -43,9 +43,10 @@ const COPY_ALL: &str = r#"
     done; exit $result)
 
 This copies the containers' secrets and configs, and lists the copies. For a native task, use
-`waxseal node copy-file`. Save each newer value with `waxseal secret update NAME FILE --keep-newer`.
-If a generated secret doesn't exist, first run `waxseal secret create NAME --driver generate`. For a
-stack's secret, add `--label com.docker.stack.namespace=STACK`."#;
+`waxseal node copy-file`. Save each newer value with
+`waxseal secret update NAME FILE --keep-newer --detach`. If a generated secret doesn't exist, first
+run `waxseal secret create NAME --driver generate`. For a stack's secret, add
+`--label com.docker.stack.namespace=STACK`."#;
 
 /// Names the waiting nodes that can't report their values, and explains how to save those values.
 /// Returns true if there are such nodes.
@@ -81,7 +82,7 @@ pub(super) fn warn_not_current(returns: &Returns) -> bool {
             output::note(format!(
                 "\nwarning: task {} has a saved value of {kind} {name}, but another version is \
                  current.\nIf the current version is newer, do nothing. To go back to this task's \
-                 value, run\n`waxseal {kind} rollback {name} --to {version} --keep-newer`.",
+                 value, run\n`waxseal {kind} rollback {name} --to {version} --keep-newer --detach`.",
                 word(&value.task)
             ));
             has_warned = true;
@@ -259,7 +260,7 @@ fn word(text: &str) -> String {
 fn describe(host: &str, value: &UnsavedValue) -> String {
     let (kind, name, task) = (kind(value), word(&value.name), word(&value.task));
     let save = if value.exists {
-        format!("waxseal {kind} update {name} FILE --keep-newer")
+        format!("waxseal {kind} update {name} FILE --keep-newer --detach")
     } else {
         let mut flags = String::new();
         if value.is_template {

@@ -104,7 +104,6 @@ fn waits_for_the_right_value(manager: &Node, host: &Node) -> Result<()> {
 fn restore(change: impl Fn(&Node) -> Result<()>) -> Result<(Node, Node)> {
     let mut old = Node::start("old")?;
     old.init(&[])?;
-    old.cli.ok_line("swarm update --secret-rollout safe")?;
     let worker = add_worker(&old)?;
     deploy(&old, &worker)?;
     let backup = back_up(&old)?;
@@ -213,7 +212,7 @@ fn an_update_without_the_flag_reaches_other_tasks_while_a_node_is_held() -> Resu
     simulate(|| {
         let (manager, worker, other) = restore_with_two_lost_versions()?;
         is_blocked(&manager, &worker, "import-values worker.values")?;
-        write(&manager, "secret update pw", "emergency")?;
+        write(&manager, "secret update -d pw", "emergency")?;
         sleep(SOON);
         ensure!(values(&other) == [b"emergency"] && values(&worker) == [b"new"]);
         Ok(())
@@ -300,10 +299,10 @@ fn saving_a_value_does_not_overwrite_a_newer_one_on_another_node() -> Result<()>
         let (manager, worker, other) = restore_with_two_lost_versions()?;
         waits_for_the_right_value(&manager, &worker)?;
         // This also holds once no node is waiting for the value.
-        write(&manager, "secret update --keep-newer pw", "new")?;
+        write(&manager, "secret update -d --keep-newer pw", "new")?;
         manager
             .cli
-            .ok_line("secret rollback --keep-newer --to 1 pw")?;
+            .ok_line("secret rollback -d --keep-newer --to 1 pw")?;
         sleep(SOON);
         let doctor = manager.cli.run(&["doctor"])?.out();
         ensure!(!doctor.contains("a task failed"), "{doctor}");
@@ -429,14 +428,14 @@ fn a_manager_that_starts_from_a_copy_keeps_its_own_task() -> Result<()> {
         let node = &mut group.nodes[0];
         is_blocked(node, node, "can't verify")?;
         // This version reuses the lost version's number, and predates the second recovery.
-        write(node, "secret update pw", "wrong")?;
+        write(node, "secret update -d pw", "wrong")?;
         node.stop()?;
         let moved = node.data_root().with_extension("moved");
         fs::rename(node.data_root(), &moved)?;
         copy_dir(&moved, &node.data_root())?;
         node.up()?;
         is_blocked(node, node, "can't verify")?;
-        write(node, "secret update pw", "new")?;
+        write(node, "secret update -d pw", "new")?;
         node.cli.ok_line("node approve --discard-unsaved m0")?;
         rejoins_with(node, node, "new")
     })

@@ -37,7 +37,7 @@ fn versions_are_reported_until_the_tasks_have_a_working_one() -> Result<()> {
         let create = "create --label com.docker.stack.namespace=shop";
         write(&manager, create, b"first")?;
         run("service create --name web --replicas 2 --secret password \
-             --label waxseal.secrets.parallelism=1 -- web")?;
+             --label waxseal.secrets.failure-action=pause -- web")?;
         write(&manager, "update -d", b"second")?;
         let found = doctor.finds(
             Code::VersionRollingOut,
@@ -50,6 +50,9 @@ fn versions_are_reported_until_the_tasks_have_a_working_one() -> Result<()> {
 
         write(&manager, "update -d", Tasks::POISON)?;
         let rollback = "secret rollback password";
+        doctor.finds(Code::VersionRejected, Critical, SECRET, rollback)?;
+        // New tasks get a rejected version only on request.
+        run("secret rollback --detach --to 3 password")?;
         // The broken service comes after its cause, and has the same fix.
         eventually("the service is sent to the rollback", SOON, || {
             let mut findings = doctor.run()?.findings;
