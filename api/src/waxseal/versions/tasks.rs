@@ -72,7 +72,7 @@ pub(super) fn task_version(
 }
 
 fn explain(state: &State, task: &Task, object: PayloadId<'_>, delivery: DeliveryState) -> String {
-    let (id, service) = (object.id, shell_word(&task.service_annotations().name));
+    let id = object.id;
     let reported = order_problem(task).map(|report| report.problem.as_str());
     let text = match (delivery, reported) {
         (DeliveryState::Current, _) => "",

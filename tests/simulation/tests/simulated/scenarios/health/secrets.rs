@@ -50,7 +50,7 @@ fn versions_are_reported_until_the_tasks_have_a_working_one() -> Result<()> {
 
         write(&manager, "update -d", Tasks::POISON)?;
         let rollback = "secret rollback password";
-        doctor.finds(Code::VersionRejected, Critical, SECRET, rollback)?;
+        let found = doctor.finds(Code::VersionRejected, Critical, SECRET, rollback)?;
         // New tasks get a rejected version only on request.
         run("secret rollback --detach --to 3 password")?;
         // The broken service comes after its cause, and has the same fix.
@@ -70,9 +70,7 @@ fn versions_are_reported_until_the_tasks_have_a_working_one() -> Result<()> {
             );
             Ok(())
         })?;
-        doctor
-            .finds(Code::VersionRejected, Critical, SECRET, rollback)?
-            .clears()?;
+        found.clears()?;
         doctor.is_green()?;
         doctor.lacks(Code::SecretRolledBack)?;
 
