@@ -2579,8 +2579,8 @@ pub struct FirstRead {
     /// When the node first reported a read, by the leader's clock.
     #[prost(message, optional, tag = "2")]
     pub at: ::core::option::Option<::prost_types::Timestamp>,
-    /// How long the task may run before that read, judging by its predecessor. Zero if no read is
-    /// expected.
+    /// How long a trial waits for the first read, based on how long the previous task took. Zero if
+    /// no read is expected.
     #[prost(uint32, tag = "3")]
     pub expected_millis: u32,
 }

@@ -99,7 +99,7 @@ fn explain(state: &State, task: &Task, object: PayloadId<'_>, delivery: Delivery
             "the task will be replaced, because it hasn't read the file"
         }
         (DeliveryState::Replaced, None) => "the task will be replaced",
-        (DeliveryState::Waiting, _) => "waiting for the trials of the new data to pass",
+        (DeliveryState::Waiting, _) => "waiting for the new data to pass its trials",
         (DeliveryState::Stopping, _) => "the task is stopping",
         (DeliveryState::Offline, _) => "its node is offline",
         (DeliveryState::Unchecked, _) => {

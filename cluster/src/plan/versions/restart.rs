@@ -65,7 +65,7 @@ impl fmt::Display for RestartBlocker {
 }
 
 impl RestartBlocker {
-    /// Returns the command with which an operator can replace the task anyway.
+    /// Returns the command that an operator can run to replace the task anyway.
     pub fn command(self, service_name: &str) -> String {
         let order = match self {
             RestartBlocker::Overlap => "--update-order stop-first ",
@@ -172,8 +172,8 @@ impl ServiceView<'_> {
         Some(blocker)
     }
 
-    /// Returns a trial's new tasks that couldn't run in other slots. This task's replacement may not
-    /// be able to either.
+    /// Returns the new trial tasks in other slots that failed to run. This task's replacement might
+    /// fail too.
     pub(super) fn lost_replicas(&self, task: &Task) -> impl Iterator<Item = &Task> {
         let on_trial = objects_of(task).filter(|object| self.version_on_trial(*object).is_some());
         let attempts = on_trial.flat_map(|object| self.current_attempts(object));

@@ -13,7 +13,8 @@ use crate::{
     versions::{first_read, lacks_read, objects_of},
 };
 
-/// Returns the reads to expect from a new task, which may take twice as long as its predecessor.
+/// Returns the reads to expect from a new task. It gets twice as long to read each file as its
+/// predecessor took.
 pub(super) fn expected_reads(old: &Task, new: &Task) -> Vec<FirstRead> {
     let age = |at: Option<OffsetDateTime>| Some(at? - running_since(old)?);
     let reads = objects_of(new).filter_map(|object| {
@@ -21,7 +22,7 @@ pub(super) fn expected_reads(old: &Task, new: &Task) -> Vec<FirstRead> {
         let time = match read.and_then(|read| opt_date_time(read.at.as_ref())) {
             Some(at) => age(Some(at))?.saturating_mul(2),
             None if lacks_read(old, object.id) => READ_TIMEOUT,
-            // The predecessor may have ended before it got that far.
+            // The predecessor may have stopped before its read was due.
             None => Some(expected_time(read?)).filter(|it| age(status_time(new)) < Some(*it))?,
         };
         let millis = u32::try_from(time.min(MAX_START_WAIT).whole_milliseconds()).ok();
@@ -39,8 +40,8 @@ fn expected_time(read: &FirstRead) -> Duration {
 }
 
 impl Attempt<'_> {
-    /// If a trial's task started with the version and is expected to read it, returns when it did,
-    /// or when the trial stops waiting for that.
+    /// Returns the time of the task's first read or the deadline for that read, whichever is
+    /// earlier. Applies only to a trial's task that started with the version.
     pub(super) fn startup_end(&self) -> Option<OffsetDateTime> {
         let (task, id) = (self.task, self.object.id);
         let read = first_read(task, id);
