@@ -161,7 +161,7 @@ fn effect(kind: Option<Kind>, field: u32) -> Option<Effect> {
             Effect::None
         }
         // Docker allocates the networks of a task that has no node yet.
-        (Some(Task), 11 | 160 | 170 | 190 | 360 | 370) => Effect::None,
+        (Some(Task), 11 | 160 | 170 | 190 | 360 | 370 | 440) => Effect::None,
         (Some(Task), 290 | 300) => Effect::Checked,
         _ => return None,
     })

@@ -117,6 +117,7 @@ fn clear_own_fields(task: &mut Task) {
     task.identity = None;
     task.variables.clear();
     task.origin = 0;
+    task.first_reads.clear();
     if let Some(status) = &mut task.status {
         status.contents = None;
         status.exit_health = 0;
