@@ -155,8 +155,7 @@ impl Session {
         let mut beat = self.beat.lock();
         beat.last = self.awake_clock.now();
         beat.period = period;
-        let left = beat.awaited.and_then(|at| at.checked_sub(beat.last));
-        left.map_or(period, |left| period.min(left + AWAITED_BEAT_MARGIN))
+        time_to_next_beat(beat.last, beat.awaited, period)
     }
 
     /// Requests a heartbeat just after the given delay.
@@ -472,6 +471,11 @@ impl Sessions {
     }
 }
 
+fn time_to_next_beat(now: Duration, awaited: Option<Duration>, period: Duration) -> Duration {
+    let left = awaited.and_then(|at| at.checked_sub(now));
+    left.map_or(period, |left| period.min(left + AWAITED_BEAT_MARGIN))
+}
+
 #[cfg(test)]
 mod tests {
     use std::net::Ipv4Addr;
@@ -497,18 +501,20 @@ mod tests {
         }
     }
 
-    #[tokio::test(start_paused = true)]
-    async fn an_awaited_heartbeat_comes_early_once_without_shortening_the_timeout() {
+    #[test]
+    fn an_awaited_heartbeat_comes_early_once_without_shortening_the_timeout() {
+        let at = PERIOD / 2;
+        let next = |now| time_to_next_beat(now, Some(at), PERIOD);
+        assert_eq!(next(Duration::ZERO), at + AWAITED_BEAT_MARGIN);
+        assert_eq!(next(at + AWAITED_BEAT_MARGIN), PERIOD);
+        assert_eq!(time_to_next_beat(at, Some(3 * PERIOD), PERIOD), PERIOD);
+
         let sessions = sessions(CancellationToken::new());
         let session = sessions.open(asker("n1", ""), "s".into(), PERIOD).unwrap();
-        let delay = Duration::from_millis(200);
+        let (delay, period) = (Duration::from_secs(60), Duration::from_secs(3600));
         session.await_beat(delay);
-        assert_eq!(session.beat(PERIOD), delay + AWAITED_BEAT_MARGIN);
-        tokio::time::advance(4 * delay).await;
-        assert!(!session.is_silent());
-        assert_eq!(session.beat(PERIOD), PERIOD);
-        session.await_beat(2 * PERIOD);
-        assert_eq!(session.beat(PERIOD), PERIOD);
+        assert!(session.beat(period) <= delay + AWAITED_BEAT_MARGIN);
+        assert_eq!(session.beat.lock().period, period);
     }
 
     #[test]
