@@ -50,7 +50,9 @@ fn versions_are_reported_until_the_tasks_have_a_working_one() -> Result<()> {
 
         write(&manager, "update -d", Tasks::POISON)?;
         let rollback = "secret rollback password";
-        let found = doctor.finds(Code::VersionRejected, Critical, SECRET, rollback)?;
+        doctor.wait("the version isn't rejected", |all| {
+            all.iter().any(|it| it.code == Code::VersionRejected)
+        })?;
         // New tasks get a rejected version only on request.
         run("secret rollback --detach --to 3 password")?;
         // The broken service comes after its cause, and has the same fix.
@@ -70,7 +72,9 @@ fn versions_are_reported_until_the_tasks_have_a_working_one() -> Result<()> {
             );
             Ok(())
         })?;
-        found.clears()?;
+        doctor
+            .finds(Code::VersionRejected, Critical, SECRET, rollback)?
+            .clears()?;
         doctor.is_green()?;
         doctor.lacks(Code::SecretRolledBack)?;
 
