@@ -1,4 +1,4 @@
-//! Retains a stack's secret or config if its value isn't the one that the stack supplied.
+//! Retains a stack's secret or config if its value differs from what the stack supplied.
 //!
 //! After an update or a rollback, the tasks' data differs from the stack's file or source.
 //! `docker stack rm` keeps volumes, which may depend on the value in use. The history is therefore
@@ -23,7 +23,7 @@ use crate::{
 };
 
 impl VersionHistory {
-    /// Returns the current version, or the one that new tasks get instead if it is rejected.
+    /// Returns the current version. If it was rejected, returns the version that new tasks get.
     fn working_version(&self) -> u64 {
         let is_paused = self
             .current()

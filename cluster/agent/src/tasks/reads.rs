@@ -138,7 +138,7 @@ struct Evidence {
     access: Access,
     /// The last version that the task read, if it certainly hasn't read another one since.
     last_read: Option<u64>,
-    /// The rewrite counts from when this daemon last saw `version` in the files.
+    /// How often the files had been rewritten when this daemon last saw `version` in them.
     rewrites: Option<Rewrites>,
 }
 
@@ -150,7 +150,7 @@ impl Evidence {
             return;
         };
         if rewrites.total == before.total && self.access == Access::Read {
-            // Any new version has the same bytes as the one that the task has read.
+            // The files weren't rewritten, so the task has already read this version's bytes.
             (self.version, self.last_read) = (version, Some(version));
         } else if rewrites.opened > before.opened && self.access == Access::Never {
             // The task opened a file just before it was rewritten.

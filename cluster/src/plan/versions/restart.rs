@@ -88,8 +88,8 @@ pub fn is_exempt(state: &State, task: &Task) -> bool {
     ServiceView::from_task(state, task).is_some_and(|view| view.forbids_replacement())
 }
 
-/// Returns the node that a slot's new task must run on, if a rollout has disturbed the slot. `old`
-/// is the new task's predecessor, and `last` is the slot's latest task.
+/// Returns the node that a slot's new task must run on, if a rollout replaced the slot's task or
+/// made it fail. `old` is the new task's predecessor, and `last` is the slot's latest task.
 pub(super) fn kept_node<'t>(view: &ServiceView<'_>, old: &'t Task, last: &Task) -> Option<&'t str> {
     let has_failed_in_rollout = || {
         let is_early = old.running_since.is_none() || run_time(old) < view.period(old, true, true);

@@ -67,7 +67,7 @@ pub struct FileWatch(Result<i32, Arc<WatchError>>);
 
 impl FileWatch {
     /// Starts watching a file that only the daemon can replace. `so_far` describes the time before
-    /// this call. The calling thread must not be one that changes namespaces.
+    /// this call. Don't call this from a thread that changes namespaces.
     pub fn new(path: &Path, so_far: Access) -> Self {
         start();
         Self::add(path, so_far, Arc::new(|| {}))
