@@ -110,5 +110,5 @@ pub use validate::{
 };
 pub use versions::{SentVersion, held_version, wanted_version};
 pub use waxseal_text::{
-    counted, escape_for_display, is_safe_to_display, rounded_duration, shell_word,
+    abridged, counted, escape_for_display, is_safe_to_display, rounded_duration, shell_word,
 };

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use prost_types::Timestamp;
 use waxseal_api_types::{WarningCode as Code, findings::Finding};
 use waxseal_cluster::{
-    PayloadId, State,
+    PayloadId, State, abridged,
     objects::{Secret, Service, Task},
     secret_name, service_name, shell_word, task_name,
 };
@@ -14,9 +14,7 @@ use waxseal_secrets::Kind;
 use super::{
     Inputs, Refine,
     expirations::{LONG_NOTICE, expiring},
-    finding,
-    secrets::abridged,
-    subject,
+    finding, subject,
     urgency::WORK_TIME,
 };
 

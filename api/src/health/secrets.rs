@@ -1,6 +1,6 @@
 //! Rules for secrets and configs: their versions, and values that could be lost.
 
-use std::{borrow::Borrow, collections::BTreeSet};
+use std::collections::BTreeSet;
 
 use ::time::Duration;
 use waxseal_api_types::{
@@ -8,7 +8,7 @@ use waxseal_api_types::{
     findings::{Finding, Severity},
 };
 use waxseal_cluster::{
-    PayloadId, State, counted, date_time, held_version, is_final,
+    PayloadId, State, abridged, counted, date_time, held_version, is_final,
     objects::{ReadState, Task, VersionHistory, VersionRecord},
     plan::{DeliveryState, delivery_state},
     shell_word, task_name,
@@ -249,12 +249,4 @@ fn generated_without_backup(state: &State) -> Option<Finding> {
         let text = format!("no backup contains the generated value of {names}");
         with_backup_command(state, finding(Code::GeneratedValueWithoutBackup, text))
     })
-}
-
-/// Lists up to `limit` names, and counts the rest.
-pub(super) fn abridged(names: &[impl Borrow<str>], limit: usize) -> String {
-    match names.split_at_checked(limit) {
-        Some((first, rest @ [_, ..])) => format!("{}, and {} more", first.join(", "), rest.len()),
-        _ => names.join(", "),
-    }
 }

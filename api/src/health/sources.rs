@@ -5,15 +5,13 @@ use waxseal_api_types::{
     findings::{Finding, Severity},
 };
 use waxseal_cluster::{
-    PayloadId, State, date_time,
+    PayloadId, State, abridged, date_time,
     objects::{RefreshReport, Secret, SecretSource},
     secret_name, shell_word,
 };
 
 use super::{
-    Inputs, Refine, finding,
-    secrets::abridged,
-    subject, time,
+    Inputs, Refine, finding, subject, time,
     urgency::{WORK_TIME, retry_severity},
 };
 use crate::waxseal::sources::mismatch;

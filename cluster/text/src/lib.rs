@@ -1,6 +1,10 @@
 //! Helpers for displaying text, including text from untrusted sources.
 
-use std::{borrow::Cow, ffi::OsStr, time::Duration};
+use std::{
+    borrow::{Borrow, Cow},
+    ffi::OsStr,
+    time::Duration,
+};
 
 /// Returns true if a character is safe to display. Control characters and characters that reorder
 /// or hide the surrounding text are not.
@@ -67,6 +71,14 @@ pub fn counted(count: impl std::fmt::Display, noun: &str) -> String {
         Some(stem) if !stem.ends_with(['a', 'e', 'o', 'u']) => format!("{count} {stem}ies"),
         _ if noun.ends_with('s') => format!("{count} {noun}es"),
         _ => format!("{count} {noun}s"),
+    }
+}
+
+/// Lists up to `limit` names, and counts the rest.
+pub fn abridged(names: &[impl Borrow<str>], limit: usize) -> String {
+    match names.split_at_checked(limit) {
+        Some((first, rest @ [_, ..])) => format!("{}, and {} more", first.join(", "), rest.len()),
+        _ => names.join(", "),
     }
 }
 

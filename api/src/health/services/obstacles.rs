@@ -3,13 +3,13 @@
 use std::collections::BTreeSet;
 
 use waxseal_cluster::{
-    State,
+    State, abridged,
     objects::{Node, Service, Task, mount, service_spec::Mode},
     plan::{Obstacle, parse_constraints},
     service_name, shell_word,
 };
 
-use crate::health::{Inputs, secrets::abridged};
+use crate::health::Inputs;
 
 const MAX_NAMED_VALUES: usize = 5;
 

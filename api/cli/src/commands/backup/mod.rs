@@ -13,7 +13,10 @@ use waxseal_client::Client;
 
 use crate::failure::Failure;
 
-pub(crate) use self::{new_file::NewFile, restore::streamed_body};
+pub(crate) use self::{
+    new_file::{NewFile, create_private},
+    restore::streamed_body,
+};
 
 /// Create, verify, and restore cluster backups
 #[derive(Debug, clap::Subcommand)]

@@ -2,9 +2,14 @@
 
 use std::{
     fs::{self, File, OpenOptions, TryLockError},
-    io,
+    io::{self, Write as _},
     os::unix::fs::{MetadataExt, OpenOptionsExt},
     path::{Path, PathBuf},
+};
+
+use crate::{
+    failure::Failure,
+    output::{self, shown},
 };
 
 /// Suffix of a file that is still being written.
@@ -87,6 +92,19 @@ impl Drop for NewFile {
     }
 }
 
+/// Creates a file that only its owner can read. Fails if the name is taken.
+pub(crate) fn create_private(file: &Path, data: &[u8]) -> Result<(), Failure> {
+    let name = shown(&file.to_string_lossy());
+    let failure = |error| Failure::refused(format!("can't write {name}: {error}"));
+    let mut new = NewFile::begin(file).map_err(failure)?.ok_or_else(|| {
+        Failure::refused(format!("{name} already exists"))
+            .hint("if that isn't your earlier copy, choose another file name")
+    })?;
+    let written = new.file.write_all(data).and_then(|()| new.finish());
+    written.map_err(failure)?;
+    output::line(format!("created {name}"))
+}
+
 /// Removes an unfinished file, unless a process may still be writing it. Returns true if the file
 /// is gone.
 pub(super) fn remove_abandoned(unfinished: &Path) -> io::Result<bool> {
@@ -134,7 +152,7 @@ fn is_file_at_path(file: &File, path: &Path) -> io::Result<bool> {
 
 #[cfg(test)]
 mod tests {
-    use std::{io::Write as _, os::unix::fs::PermissionsExt};
+    use std::os::unix::fs::PermissionsExt;
 
     use super::*;
 

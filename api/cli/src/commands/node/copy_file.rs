@@ -1,17 +1,10 @@
 //! `waxseal node copy-file`.
 
-use std::{
-    io::Write,
-    path::{Path, PathBuf},
-};
+use std::path::PathBuf;
 
 use waxseal_mount::{ChangeError, RunningProcess, read_file};
 
-use crate::{
-    commands::backup::NewFile,
-    failure::Failure,
-    output::{self, shown},
-};
+use crate::{commands::backup::create_private, failure::Failure};
 
 /// Copy a secret or config out of a task that is running on this host
 ///
@@ -50,7 +43,7 @@ pub(super) fn run(Args { pid, path, file }: &Args) -> Result<(), Failure> {
             "`findmnt --task {pid} --types tmpfs` shows where the task's files are"
         )),
     })?;
-    create(file, &data)
+    create_private(file, &data)
 }
 
 pub(super) fn require_root() -> Result<(), Failure> {
@@ -58,17 +51,4 @@ pub(super) fn require_root() -> Result<(), Failure> {
         return Ok(());
     }
     Err(Failure::refused("only root can read a task's files").hint("run this command with sudo"))
-}
-
-/// Creates a file that only its owner can read. Fails if the name is taken.
-pub(super) fn create(file: &Path, data: &[u8]) -> Result<(), Failure> {
-    let name = shown(&file.to_string_lossy());
-    let failure = |error| Failure::refused(format!("can't write {name}: {error}"));
-    let mut new = NewFile::begin(file).map_err(failure)?.ok_or_else(|| {
-        Failure::refused(format!("{name} already exists"))
-            .hint("if that isn't your earlier copy, choose another file name")
-    })?;
-    let written = new.file.write_all(data).and_then(|()| new.finish());
-    written.map_err(failure)?;
-    output::line(format!("created {name}"))
 }

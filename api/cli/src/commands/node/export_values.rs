@@ -15,7 +15,10 @@ use zeroize::Zeroizing;
 
 use super::copy_file;
 use crate::{
-    commands::secret::{CONFIG, Kind, SECRET},
+    commands::{
+        backup::create_private,
+        secret::{CONFIG, Kind, SECRET},
+    },
     failure::Failure,
     output::{self, shown},
 };
@@ -85,7 +88,7 @@ pub(super) async fn run(client: &Client, Args { file }: &Args) -> Result<(), Fai
     if is_piped {
         output::raw(&json)?;
     } else {
-        copy_file::create(file, &json)?;
+        create_private(file, &json)?;
         output::note("the file isn't encrypted; delete it after you import it");
     }
     if is_complete {
