@@ -14,6 +14,7 @@ use subtle::ConstantTimeEq;
 use x25519_dalek::{PublicKey, StaticSecret};
 use zeroize::Zeroizing;
 
+use super::mark::{ClusterMark, MARK_STANZA};
 use super::recipient::{
     Identity, KEY_STANZA, PASSPHRASE_STANZA, PassphraseCost, Recipient, UNLOCK_KEY_STANZA,
     secret_from_passphrase, secret_from_unlock_key,
@@ -83,7 +84,28 @@ fn derive(secret: &[u8], salt: &[u8], purpose: &str) -> Zeroizing<[u8; 32]> {
 
 /// Builds the header for a new backup. Each recipient comes with a random, single-use secret.
 pub fn seal_header(file_key: &FileKey, recipients: &[(Recipient, Zeroizing<[u8; 32]>)]) -> Vec<u8> {
-    let mut text = format!("{INTRO}\n");
+    seal_after(format!("{INTRO}\n"), file_key, recipients)
+}
+
+/// Like [`seal_header`], but adds a stanza that identifies the cluster. Readers that don't know the
+/// stanza ignore it.
+pub fn seal_marked_header(
+    mark: &ClusterMark,
+    file_key: &FileKey,
+    recipients: &[(Recipient, Zeroizing<[u8; 32]>)],
+) -> Vec<u8> {
+    seal_after(
+        format!("{INTRO}\n-> {MARK_STANZA} {mark}\n\n"),
+        file_key,
+        recipients,
+    )
+}
+
+fn seal_after(
+    mut text: String,
+    file_key: &FileKey,
+    recipients: &[(Recipient, Zeroizing<[u8; 32]>)],
+) -> Vec<u8> {
     for (recipient, secret) in recipients {
         let ephemeral = StaticSecret::from(**secret);
         let share = PublicKey::from(&ephemeral);
@@ -291,6 +313,17 @@ impl Header {
             }
             at = next;
         }
+    }
+
+    /// Returns the cluster that wrote the backup, if the header names one. Only [`Header::open`]
+    /// can tell whether the header is authentic.
+    pub fn mark(&self) -> Option<ClusterMark> {
+        self.stanzas
+            .iter()
+            .find_map(|stanza| match &stanza.words[..] {
+                [kind, id, lineage] if kind == MARK_STANZA => Some(ClusterMark::new(id, lineage)),
+                _ => None,
+            })
     }
 
     /// Describes the kinds of identities that can decrypt the backup.

@@ -7,16 +7,19 @@
 
 mod header;
 mod key_files;
+mod mark;
 mod recipient;
 mod stream;
 
 pub use header::{
     FileKey, Header, HeaderError, MAX_HEADER_BYTES, check_passphrase_cost, seal_header,
+    seal_marked_header,
 };
 pub use key_files::{
     KeyFileError, KeyFileWarning, read_identities, read_new_passphrase, read_passphrases,
     read_recipients,
 };
+pub use mark::ClusterMark;
 pub use recipient::{Identity, ParseKeyError, PassphraseCost, Recipient, SALT_BYTES};
 pub use stream::{OpenReader, SealWriter, StreamError};
 
