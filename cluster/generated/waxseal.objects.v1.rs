@@ -2885,6 +2885,13 @@ pub struct Restoration {
     #[prost(message, optional, tag = "2")]
     pub backup_at: ::core::option::Option<::prost_types::Timestamp>,
 }
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct StoredBackup {
+    #[prost(message, optional, tag = "1")]
+    pub at: ::core::option::Option<::prost_types::Timestamp>,
+    #[prost(uint64, tag = "2")]
+    pub state_version: u64,
+}
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Cluster {
     #[prost(string, tag = "1")]
@@ -2974,6 +2981,13 @@ pub struct Cluster {
     /// The highest state version that a stored backup contains; 0 below feature level 15.
     #[prost(uint64, tag = "321")]
     pub backup_version: u64,
+    /// The newest stored backup that opens without the unlock key. A restore sets this field and the
+    /// next one at any feature level. Other changes require level 19.
+    #[prost(message, optional, tag = "441")]
+    pub recipient_backup: ::core::option::Option<StoredBackup>,
+    /// The state version at which an unlock key was last replaced or discarded.
+    #[prost(uint64, tag = "442")]
+    pub unlock_key_replaced_in: u64,
     /// The last recovery that kept the credentials. A restore replaces them instead.
     #[prost(message, optional, tag = "340")]
     pub recovery: ::core::option::Option<Recovery>,
@@ -5897,6 +5911,9 @@ pub struct RecordBackup {
     /// The state version in the backup, or 0 if the client didn't report it.
     #[prost(uint64, tag = "320")]
     pub state_version: u64,
+    /// True if the backup is known to open without the unlock key. Ignored below feature level 19.
+    #[prost(bool, tag = "440")]
+    pub has_recipients: bool,
 }
 /// Starts a complete rotation by marking all current keys as retired. Requires feature level 17.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -5936,6 +5953,9 @@ pub struct BackupHead {
     /// A signed checkpoint of the audit log. Empty below feature level 11.
     #[prost(string, tag = "280")]
     pub audit_checkpoint: ::prost::alloc::string::String,
+    /// True if the backup opens without the unlock key. Releases before 0.6.0 didn't record this.
+    #[prost(bool, tag = "440")]
+    pub has_recipients: bool,
 }
 /// The most recently allocated values, so that none is reused too soon.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

@@ -111,7 +111,7 @@ pub trait NodeControl: Send + Sync {
     /// Joins a cluster.
     async fn join(&self, request: JoinRequest) -> Result<(), ClusterError>;
     /// Leaves the cluster.
-    async fn leave(&self, force: bool) -> Result<(), ClusterError>;
+    async fn leave(&self, mode: LeaveMode) -> Result<(), ClusterError>;
     /// Unlocks this manager with the unlock key in text form.
     async fn unlock(&self, key: Zeroizing<String>) -> Result<(), ClusterError>;
     /// Adds a share of the unlock key, and unlocks the manager once there are enough.
@@ -306,6 +306,28 @@ pub struct JoinRequest {
     pub join_token: Zeroizing<String>,
     /// The requested availability.
     pub availability: waxseal_cluster::objects::Availability,
+}
+
+/// What a node may give up when it leaves.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LeaveMode {
+    /// Only a worker can leave.
+    Plain,
+    /// A manager can leave too, unless it has the only copy of a generated value.
+    Forced,
+    /// The last manager discards the generated values that no backup contains.
+    DiscardUnsaved,
+}
+
+impl LeaveMode {
+    /// Converts the options of a request. Discarding values also requires `force`.
+    pub fn new(force: bool, discard_unsaved: bool) -> LeaveMode {
+        match (force, discard_unsaved) {
+            (false, _) => LeaveMode::Plain,
+            (true, false) => LeaveMode::Forced,
+            (true, true) => LeaveMode::DiscardUnsaved,
+        }
+    }
 }
 
 /// A parsed request to restore a backup or to import a stock swarm.

@@ -7,7 +7,9 @@ use waxseal_api_types::{
 };
 use waxseal_ca::Verifier;
 use waxseal_cluster::{
-    SigningCa, State, awaits_own_engine, counted, date_time,
+    SigningCa, State, awaits_own_engine,
+    backup::{Protection, describe_unsaved, protection},
+    counted, date_time,
     objects::{Cluster, KeyRotation, NodeRole, recovery::Cause},
     plan::{is_rejected_join, is_uncertified, nodes_without_newest_keys},
     trust::{
@@ -53,11 +55,7 @@ pub(super) fn check(inputs: &Inputs, state: &State, findings: &mut Vec<Finding>)
     findings.extend(root_rotation(inputs, state, cluster));
     findings.extend(network_keys(inputs, state, cluster));
     findings.extend(takeover(state));
-    findings.extend(backup(inputs, state, cluster));
-    if let Some(reason) = keys::outdated_backup(state) {
-        let found = finding(Code::BackupOutdated, reason.to_string());
-        findings.push(with_backup_command(state, for_production(inputs, found)));
-    }
+    findings.extend(backups(inputs, state, cluster));
     let leak = exposed_keys(state).or_else(|| {
         let text = "the signing key is marked as compromised, but no rotation is replacing it";
         (cluster.rotation().is_none() && is_signer_leaked(cluster))
@@ -152,8 +150,25 @@ fn for_production(inputs: &Inputs, finding: Finding) -> Finding {
     }
 }
 
+fn backups(inputs: &Inputs, state: &State, cluster: &Cluster) -> Vec<Finding> {
+    let protection = protection(state);
+    let outdated = protection.outdated;
+    let outdated = outdated.map(|reason| finding(Code::BackupOutdated, reason.to_string()));
+    let unsaved = describe_unsaved(&protection.unsaved);
+    let unsaved = unsaved.map(|text| finding(Code::GeneratedValueWithoutBackup, text));
+    let due = overdue_backup(inputs, cluster, &protection)
+        .into_iter()
+        .chain(outdated);
+    let found = due
+        .map(|found| for_production(inputs, found))
+        .chain(unsaved);
+    found
+        .map(|found| with_backup_command(state, found))
+        .collect()
+}
+
 /// A new cluster gets one night for its first backup.
-fn backup(inputs: &Inputs, state: &State, cluster: &Cluster) -> Option<Finding> {
+fn overdue_backup(inputs: &Inputs, cluster: &Cluster, protection: &Protection) -> Option<Finding> {
     let is_recent = |at| inputs.now - at <= MAX_BACKUP_AGE;
     let created = cluster
         .meta
@@ -161,22 +176,22 @@ fn backup(inputs: &Inputs, state: &State, cluster: &Cluster) -> Option<Finding> 
         .created_at
         .as_ref()
         .and_then(date_time);
-    let mut found = match state.last_backup_at().as_ref().and_then(date_time) {
-        Some(at) if is_recent(at) => return None,
-        Some(at) => finding(
+    let missing = finding(Code::BackupOverdue, "no backup is recorded");
+    match protection.stored_at.as_ref().and_then(date_time) {
+        Some(at) if is_recent(at) => None,
+        Some(at) => Some(finding(
             Code::BackupOverdue,
             format!("the last backup was created at {}", time(at)),
-        ),
-        None => finding(Code::BackupOverdue, "no backup is recorded"),
-    };
-    if state.last_backup_at().is_none() && created.is_some_and(is_recent) {
-        found.severity = Severity::Notice;
+        )),
+        // The other finding explains why the last backup doesn't count.
+        None if protection.outdated.is_some() => None,
+        None if created.is_some_and(is_recent) => Some(missing.severity(Severity::Notice)),
+        None => Some(missing),
     }
-    Some(with_backup_command(state, for_production(inputs, found)))
 }
 
 /// Without an unlock key, the operator has to choose how to encrypt a backup.
-pub(super) fn with_backup_command(state: &State, finding: Finding) -> Finding {
+fn with_backup_command(state: &State, finding: Finding) -> Finding {
     if state.cluster().is_some_and(|it| unlock_key::is_on(it)) {
         return finding;
     }

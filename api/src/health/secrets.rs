@@ -16,7 +16,7 @@ use waxseal_cluster::{
 };
 use waxseal_secrets::Kind;
 
-use super::{Inputs, Refine, cluster::with_backup_command, finding, subject};
+use super::{Inputs, Refine, finding, subject};
 
 /// How long a program may take to notice that a file has changed.
 const READ_TIMEOUT: Duration = Duration::minutes(10);
@@ -48,7 +48,6 @@ pub(super) fn check(inputs: &Inputs, state: &State, findings: &mut Vec<Finding>)
         }
     }
     newer_data(state, findings);
-    findings.extend(generated_without_backup(state));
 }
 
 impl<'a> Versioned<'a> {
@@ -239,14 +238,4 @@ fn newer_data(state: &State, findings: &mut Vec<Finding>) {
             finding(Code::TaskHasNewerData, text).inspect(&[object.kind.as_str(), "ps", name]);
         Some(found.about(subject(object.kind.as_str(), object.id, name)))
     }));
-}
-
-fn generated_without_backup(state: &State) -> Option<Finding> {
-    const MAX_NAMED: usize = 5;
-    let names = state.generated_without_backup();
-    (!names.is_empty()).then(|| {
-        let names = abridged(&names, MAX_NAMED);
-        let text = format!("no backup contains the generated value of {names}");
-        with_backup_command(state, finding(Code::GeneratedValueWithoutBackup, text))
-    })
 }

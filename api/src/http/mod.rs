@@ -11,6 +11,7 @@ pub(crate) mod openapi;
 pub(crate) mod respond;
 pub(crate) mod routes;
 
+pub(crate) mod sent_backups;
 pub(crate) mod server;
 pub(crate) mod socket;
 pub(crate) mod state;

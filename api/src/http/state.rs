@@ -22,6 +22,7 @@ use crate::{
         commit,
         error::{ApiError, Code, found, found_visible},
         event_hub::Hub,
+        sent_backups::SentBackups,
     },
 };
 
@@ -54,6 +55,7 @@ pub(crate) struct Api {
     pub(crate) takeover: Arc<dyn Takeover>,
     /// Recent events and their subscribers.
     pub(crate) hub: Hub,
+    pub(crate) backups: SentBackups,
     /// The OpenAPI document, which is built on first use because few clients need it.
     pub(crate) openapi: LazyLock<Bytes>,
     bodies: Semaphore,
@@ -70,6 +72,7 @@ impl Api {
             takeover: cluster.takeover,
             openapi: LazyLock::new(openapi),
             hub: Hub::default(),
+            backups: SentBackups::default(),
             bodies: Semaphore::new(BODY_BUDGET_KIB),
             readers: Arc::new(Semaphore::new(MAX_READERS)),
             stop: watch::Sender::new(false),

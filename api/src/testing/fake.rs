@@ -24,9 +24,9 @@ use waxseal_cluster::{
 use zeroize::Zeroizing;
 
 use crate::cluster::{
-    ClusterError, DaemonInfo, Fetched, InitRequest, JoinRequest, LocalNode, LocalNodeState,
-    LogLine, LogRequest, ManagerGroup, Membership, NodeControl, RestoreRequest, Restored,
-    ShareProgress, StateReader, Store, Unlocked,
+    ClusterError, DaemonInfo, Fetched, InitRequest, JoinRequest, LeaveMode, LocalNode,
+    LocalNodeState, LogLine, LogRequest, ManagerGroup, Membership, NodeControl, RestoreRequest,
+    Restored, ShareProgress, StateReader, Store, Unlocked,
 };
 
 /// The time at which tests start: 2026-11-20T04:35:41Z.
@@ -593,8 +593,8 @@ impl NodeControl for FakeCluster {
         )))
     }
 
-    async fn leave(&self, force: bool) -> Result<(), ClusterError> {
-        let local = self.local();
+    async fn leave(&self, mode: LeaveMode) -> Result<(), ClusterError> {
+        let (local, force) = (self.local(), mode != LeaveMode::Plain);
         match local.state {
             LocalNodeState::Inactive => Err(ClusterError::NotInSwarm),
             LocalNodeState::Locked if !force => Err(ClusterError::LeaveRefused(LOCKED.to_owned())),

@@ -24,13 +24,15 @@ use waxseal_api_types::{
 };
 use waxseal_autolock::{
     UnlockKey,
-    backup::{FileKey, Recipient, SealWriter, check_passphrase_cost, seal_header},
+    backup::{
+        ClusterMark, FileKey, Recipient, SealWriter, check_passphrase_cost, seal_marked_header,
+    },
     scrub_stack,
 };
 use waxseal_cluster::{
     FEATURE_LEVEL, FrozenState,
     audit::Log,
-    backup::{BACKUP_FORMAT, write_backup},
+    backup::{BACKUP_FORMAT, cluster_mark, write_backup},
     hostname,
     objects::{BackupHead, RecordBackup, command::Op},
     timestamp,
@@ -38,7 +40,7 @@ use waxseal_cluster::{
 use zeroize::Zeroizing;
 
 use crate::{
-    cluster::{RestoreRequest, RestoreSource},
+    cluster::{ClusterError, RestoreRequest, RestoreSource},
     http::{
         error::{ApiError, Problem},
         extract::{Caller, Json, Params},
@@ -91,6 +93,7 @@ pub(crate) fn routes() -> Routes {
 
 struct Source {
     head: BackupHead,
+    mark: Option<ClusterMark>,
     state: FrozenState,
     state_version: u64,
     unlock_key: Option<Zeroizing<Vec<u8>>>,
@@ -109,6 +112,7 @@ async fn create(
     let recipients: Result<Vec<_>, _> = body.recipients.into_iter().map(recipient).collect();
     let mut recipients = recipients?;
     check_passphrase_cost(&recipients).map_err(|error| ApiError::bad_request(error.to_string()))?;
+    let has_recipients = !recipients.is_empty();
     let (now, node_id) = (api.node.now(), api.node.local().node_id);
     let source = api
         .read(move |state| {
@@ -128,7 +132,9 @@ async fn create(
                         .signing_audit_log()
                         .map(Log::checkpoint)
                         .unwrap_or_default(),
+                    has_recipients,
                 },
+                mark: cluster.map(|cluster| cluster_mark(cluster)),
                 unlock_key: key.map(|key| Zeroizing::new(key.key.clone())),
                 state: state.freeze(),
                 state_version: state.version(),
@@ -152,7 +158,12 @@ async fn create(
             .hint("specify at least one recipient")
             .into());
     }
-    let sealed = sealed_header(recipients);
+    let mark = source
+        .mark
+        .as_ref()
+        .ok_or(ClusterError::NotInSwarm)
+        .map_err(ApiError::from)?;
+    let sealed = sealed_header(mark, recipients);
     scrub_stack();
     let (header, key, salt) = sealed?;
     let (sender, parts) = mpsc::channel(MAX_QUEUED_CHUNKS);
@@ -178,6 +189,10 @@ async fn create(
     thread.spawn(writing).map_err(|error| {
         ApiError::unavailable(format!("failed to start the backup thread: {error}"))
     })?;
+    api.backups.add(RecordBackup {
+        state_version: source.state_version,
+        has_recipients,
+    });
     let mut response = Response::new(Body::from_stream(ReceiverStream::new(parts)));
     let kind = HeaderValue::from_static("application/octet-stream");
     response.headers_mut().insert(CONTENT_TYPE, kind);
@@ -194,13 +209,13 @@ async fn record(
     params: Params,
 ) -> Result<Response, Problem> {
     let state_version = match params.text("state_version") {
-        "" => 0,
-        text => text.parse().map_err(|_| {
+        "" => None,
+        text => Some(text.parse().map_err(|_| {
             ApiError::bad_request("invalid state_version")
                 .hint("use the number in the backup's Waxseal-State-Version header")
-        })?,
+        })?),
     };
-    api.propose(actor, Op::RecordBackup(RecordBackup { state_version }))
+    api.propose(actor, Op::RecordBackup(api.backups.find(state_version)))
         .await?;
     Ok(respond::empty(StatusCode::OK))
 }
@@ -253,7 +268,10 @@ fn recipient(body: BackupRecipient) -> Result<Recipient, ApiError> {
 
 /// Returns the sealed header, along with the key and salt for the content.
 #[inline(never)]
-fn sealed_header(recipients: Vec<Recipient>) -> Result<(Vec<u8>, FileKey, [u8; 16]), ApiError> {
+fn sealed_header(
+    mark: &ClusterMark,
+    recipients: Vec<Recipient>,
+) -> Result<(Vec<u8>, FileKey, [u8; 16]), ApiError> {
     let random = |bytes: &mut [u8]| {
         getrandom::fill(bytes)
             .map_err(|_| ApiError::internal("failed to get random bytes from the system"))
@@ -268,7 +286,7 @@ fn sealed_header(recipients: Vec<Recipient>) -> Result<(Vec<u8>, FileKey, [u8; 1
         sealed_for.push((recipient, secret));
     }
     let key = FileKey::new(&key);
-    Ok((seal_header(&key, &sealed_for), key, salt))
+    Ok((seal_marked_header(mark, &key, &sealed_for), key, salt))
 }
 
 async fn restore(State(api): State<ApiState>, request: Request<Body>) -> Result<Response, Problem> {

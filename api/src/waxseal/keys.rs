@@ -7,6 +7,7 @@ use http::StatusCode;
 use waxseal_api_types::keys::{ClusterKey, ClusterKeyState, ClusterKeys, ClusterKeysRequest};
 use waxseal_cluster::{
     State as ClusterState,
+    backup::protection,
     objects::{DismissExposure, Node, NodeRole, NodeState, RetireKeys, command::Op},
     trust::{
         ca_change::is_signer_leaked,
@@ -104,7 +105,7 @@ fn describe(state: &ClusterState, compromised: bool) -> ClusterKeys {
         node_ca_compromised: state.cluster().is_some_and(|it| is_signer_leaked(it)),
         blocker: blocker.map(|refusal| refusal.to_string()),
         exposure: describe_exposure(state),
-        outdated_backup: keys::outdated_backup(state).map(|backup| backup.to_string()),
+        outdated_backup: protection(state).outdated.map(|backup| backup.to_string()),
         former_managers: nodes(|node| node.ever_manager && node.role() == NodeRole::Worker),
         offline_nodes: nodes(|node| node.status().state() != NodeState::Ready),
         users: state.users().map(|user| user.name.clone()).collect(),

@@ -11,7 +11,9 @@ use waxseal_api_types::{
 };
 
 use waxseal_cluster::{
-    State as ClusterState, node_name,
+    State as ClusterState,
+    backup::{cluster_mark, protection},
+    node_name,
     objects::{SetRecovery, command::Op},
     trust::unlock_key,
 };
@@ -165,8 +167,12 @@ fn add_settings(status: &mut GroupStatus, state: &ClusterState) {
     let reachable = state.nodes().filter(|node| unlock_key::is_reachable(node));
     status.managers_up = Some(reachable.count());
     status.services = Some(state.services().count());
-    status.last_backup_at = state.last_backup_at().map(|at| timestamp_text(Some(&at)));
+    let backup = protection(state);
+    status.last_backup_at = backup.stored_at.map(|at| timestamp_text(Some(&at)));
+    status.outdated_backup = backup.outdated.map(|reason| reason.to_string());
+    status.unsaved_secrets = backup.unsaved.into_iter().map(str::to_owned).collect();
     if let Some(cluster) = state.cluster() {
+        status.backup_mark = Some(cluster_mark(cluster).to_string());
         status.autolock = Some(cluster.spec().encryption_config().auto_lock_managers);
         status.feature_level = Some(cluster.feature_level);
         let restoration = cluster.restoration.as_ref();

@@ -85,9 +85,18 @@ pub struct GroupStatus {
     /// The creation time of the backup that the cluster was restored from, if any.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub backup_at: Option<DateTime>,
-    /// The time when the last complete backup was stored, if one is recorded.
+    /// The time when the last complete backup that can still be decrypted was stored.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub last_backup_at: Option<DateTime>,
+    /// Why the last backup is out of date.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub outdated_backup: Option<String>,
+    /// The names of the secrets with a generated value that no backup contains.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub unsaved_secrets: Vec<String>,
+    /// The text that identifies this cluster in the header of its backups.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub backup_mark: Option<String>,
     /// The time of the last change that this manager has applied. Omitted if there is a leader.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub last_change_at: Option<DateTime>,

@@ -270,7 +270,8 @@ pub enum WarningCode {
     VariablesMissing,
     /// A manager was revoked or forcibly removed, and keys that it had are still in use.
     KeysExposed,
-    /// Restoring the last backup would disconnect the workers or bring back a replaced key.
+    /// The last backup needs a replaced unlock key, or restoring it would disconnect the workers or
+    /// bring back a replaced key.
     BackupOutdated,
     /// `waxseal swarm rotate-keys` has started, but hasn't replaced every key yet.
     KeyRotationUnfinished,

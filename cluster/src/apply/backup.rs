@@ -1,24 +1,17 @@
-//! Tracks the time of the last backup.
-
-use prost_types::Timestamp;
+//! Records the backups that clients have stored.
 
 use super::effect::Effect;
 use crate::{
     Refusal,
-    objects::{Cluster, RecordBackup},
-    state::{State, feature_level::LAST_BACKUP_LEVEL, meta::Stamp},
+    objects::{Cluster, RecordBackup, StoredBackup},
+    state::{
+        State,
+        feature_level::{LAST_BACKUP_LEVEL, RELEASE_0_6_LEVEL},
+        meta::Stamp,
+    },
 };
 
 impl State {
-    /// Returns when the last complete backup was stored. Until a restored cluster is backed up,
-    /// this is the time of the backup that it was restored from.
-    pub fn last_backup_at(&self) -> Option<Timestamp> {
-        let cluster = self.cluster.as_deref()?;
-        cluster
-            .last_backup_at
-            .or_else(|| cluster.restoration?.backup_at)
-    }
-
     pub(super) fn record_backup(
         &mut self,
         op: RecordBackup,
@@ -33,6 +26,13 @@ impl State {
                 version => version.min(stamp.version),
             };
             new.backup_version = new.backup_version.max(stored);
+            if op.has_recipients && new.feature_level >= RELEASE_0_6_LEVEL {
+                let earlier = new.recipient_backup.unwrap_or_default();
+                new.recipient_backup = Some(StoredBackup {
+                    at: Some(stamp.time),
+                    state_version: earlier.state_version.max(stored),
+                });
+            }
         }
         Ok(self.set_cluster(new).into())
     }
@@ -42,6 +42,7 @@ impl State {
 mod tests {
     use super::*;
     use crate::{
+        backup::protection,
         objects::{RecordBackup, UpdateCluster, command::Op},
         state::meta::version_of,
         testing::{at, bootstrapped, run},
@@ -54,7 +55,7 @@ mod tests {
         cluster.feature_level = LAST_BACKUP_LEVEL - 1;
         state.set_cluster(cluster);
         assert!(run(&mut state, Op::RecordBackup(RecordBackup::default())).is_err());
-        assert_eq!(state.last_backup_at(), None);
+        assert_eq!(protection(&state).stored_at, None);
     }
 
     #[test]
@@ -67,6 +68,6 @@ mod tests {
             cluster: Some(read),
         };
         run(&mut state, Op::UpdateCluster(Box::new(update))).unwrap();
-        assert_eq!(state.last_backup_at(), Some(at(1000)));
+        assert_eq!(protection(&state).stored_at, Some(at(1000)));
     }
 }

@@ -2,7 +2,7 @@
 
 use super::effect::Effect;
 use crate::{
-    MAX_PAST_ROOTS, RELEASE_0_4_LEVEL, Refusal,
+    MAX_PAST_ROOTS, RELEASE_0_4_LEVEL, RELEASE_0_6_LEVEL, Refusal,
     objects::{Bootstrap, Cluster, NodeRole, SetNativeLimit, UpdateCluster},
     state::{
         State,
@@ -57,6 +57,15 @@ impl State {
         new.recovery = old.recovery;
         new.last_backup_at = old.last_backup_at;
         new.backup_version = old.backup_version;
+        new.recipient_backup = old.recipient_backup;
+        let is_key_replaced = new.feature_level >= RELEASE_0_6_LEVEL
+            && unlock_key::is_on(old)
+            && unlock_key::epoch(&new) != unlock_key::epoch(old);
+        new.unlock_key_replaced_in = if is_key_replaced {
+            stamp.version
+        } else {
+            old.unlock_key_replaced_in
+        };
         new.safe_rollouts = old.safe_rollouts;
         new.immediate_rollouts = old.immediate_rollouts;
         new.native_limit = old.native_limit;

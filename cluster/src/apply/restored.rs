@@ -15,7 +15,8 @@ use crate::{
     Refusal, SigningCa, TRUST_LEVEL, is_waxseal_node,
     objects::{
         ApproveRestored, Availability, Cluster, JoinTokens, KeyRotation, Node, NodeRole, NodeState,
-        NodeStatus, Restoration, RestoredNode, RootCa, SetUnsavedValues, UnlockKeyRecord,
+        NodeStatus, Restoration, RestoredNode, RootCa, SetUnsavedValues, StoredBackup,
+        UnlockKeyRecord,
         names::hostname,
         nodes::{is_manager, is_uncertified},
     },
@@ -54,6 +55,8 @@ pub struct FirstManager {
     pub now: Timestamp,
     /// When the backup was created.
     pub backup_at: Option<Timestamp>,
+    /// True if the backup is known to open without the unlock key, which the restore replaces.
+    pub has_recipients: bool,
     /// Join tokens for the currently trusted root.
     pub tokens: JoinTokens,
     /// The new unlock key. If autolock was turned off, the record has an epoch but no key.
@@ -121,8 +124,14 @@ impl State {
             backup_at: first.backup_at,
         });
         cluster.last_backup_at = None;
-        if self.supports_safe_rollouts() {
+        if unlock_key::is_on(&old) && !first.has_recipients {
+            cluster.unlock_key_replaced_in = stamp.version;
+        } else if self.supports_safe_rollouts() {
             cluster.backup_version = stamp.version;
+            cluster.recipient_backup = Some(StoredBackup {
+                at: first.backup_at,
+                state_version: stamp.version,
+            });
         }
         if let Some(takeover) = &mut cluster.takeover {
             takeover.returning.clear();
@@ -327,6 +336,7 @@ mod tests {
             node: node("new", NodeRole::Manager),
             now: at(5_000),
             backup_at: Some(at(1_000)),
+            has_recipients: true,
             tokens: JoinTokens {
                 worker: "w".into(),
                 manager: "m".into(),

@@ -536,6 +536,7 @@ fn a_restored_cluster_continues_the_tree_with_new_keys() {
         node: node("new", NodeRole::Manager),
         now: at(5000),
         backup_at: None,
+        has_recipients: true,
         tokens: JoinTokens::default(),
         unlock_key: None,
         root: RestoredRoot::Kept,

@@ -227,7 +227,7 @@ mod tests {
     use super::*;
     use crate::{
         FirstManager, RestoredRoot,
-        backup::inspect,
+        backup::{inspect, protection},
         objects::{
             Annotations, ExternalCa, JoinTokens, PeerUnlockPolicy, UnlockKeyRecord, UnlockShares,
         },
@@ -240,6 +240,7 @@ mod tests {
             node: node("new", NodeRole::Manager),
             now: at(5_000),
             backup_at: Some(at(1_000)),
+            has_recipients: true,
             tokens: JoinTokens::default(),
             unlock_key: backup.cluster().unwrap().unlock_key.clone(),
             root,
@@ -299,10 +300,11 @@ mod tests {
             history_gap: None,
             last_backup_at: old.last_backup_at,
             backup_version: old.backup_version,
+            recipient_backup: None,
             ..Cluster::clone(restored.cluster().unwrap())
         };
         assert_eq!(without_bookkeeping, **old);
-        assert_eq!(restored.last_backup_at(), Some(at(1_000)));
+        assert_eq!(protection(&restored).stored_at, Some(at(1_000)));
         assert_eq!(changes.lines().count(), 1, "{changes}");
     }
 

@@ -1,9 +1,13 @@
-//! Encodes and checks backups, and builds the initial state of a restored cluster.
+//! Encodes and checks backups, and decides whether they still protect the cluster.
 
 mod changes;
 mod check;
 mod content;
+mod protection;
 
 pub use changes::restore_changes;
 pub use check::{Contents, has_autolock, inspect};
 pub use content::{BACKUP_FORMAT, BackupError, BackupReader, write_backup};
+pub use protection::{
+    OutdatedBackup, Protection, cluster_mark, describe_unsaved, leave_refusal, protection,
+};

@@ -23,7 +23,7 @@ mod revision;
 mod source;
 mod supply;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 
 pub use acme::{
     CertificateRequest, Renewal,

@@ -22,6 +22,7 @@ use proptest::{collection::vec, prelude::*};
 use super::{Comparison, RETENTION_SECS, tests::*};
 use crate::{
     Applied, PayloadId, Refusal, State,
+    backup::protection,
     objects::{
         ChangeVersions, OriginChange, Secret, SecretOrigin, SecretSpec, UpdateSecret, command::Op,
         version_change::Change,
@@ -343,10 +344,11 @@ impl World {
                     let is_complete = state_version == self.state.version();
                     self.run(Op::RecordBackup(crate::objects::RecordBackup {
                         state_version,
+                        has_recipients: true,
                     }))
                     .unwrap();
                     assert!(
-                        !is_complete || self.state.generated_without_backup().is_empty(),
+                        !is_complete || protection(&self.state).unsaved.is_empty(),
                         "4"
                     );
                     self.backed_up.extend(values);
@@ -417,7 +419,7 @@ impl World {
         for value in self.protected.keys() {
             assert!(stored.contains(value), "4: {value:?} was lost");
             assert!(
-                self.backed_up.contains(value) || self.state.generated_without_backup() == [NAME],
+                self.backed_up.contains(value) || protection(&self.state).unsaved == [NAME],
                 "4"
             );
         }

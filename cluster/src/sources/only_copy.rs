@@ -9,7 +9,7 @@ use waxseal_secrets::{KEPT_VERSIONS, MAX_VERSIONS};
 use super::RETENTION_SECS;
 use crate::{
     State,
-    objects::{Secret, VersionHistory, timestamps::micros},
+    objects::{Secret, StoredBackup, VersionHistory, timestamps::micros},
     secret_name,
 };
 
@@ -82,11 +82,10 @@ impl State {
             .saturating_add(RETENTION_SECS)
     }
 
-    /// Returns the sorted names of the live and removed secrets that have a generated value that no
-    /// backup contains.
-    pub fn generated_without_backup(&self) -> Vec<&str> {
-        let backup_version = self.cluster().map_or(0, |cluster| cluster.backup_version);
-        let backup_at = self.last_backup_at().as_ref().map(micros);
+    /// Returns the sorted names of the live and removed secrets that have a generated value that the
+    /// backup lacks.
+    pub(crate) fn generated_since(&self, backup: StoredBackup) -> Vec<&str> {
+        let (backup_version, backup_at) = (backup.state_version, backup.at.as_ref().map(micros));
         let is_missing = |generated_in: u64, at: Option<Timestamp>| match generated_in {
             // Only the time is known for values that were generated below feature level 15.
             0 => backup_version == 0 && at.as_ref().map(micros) >= backup_at,
@@ -109,6 +108,7 @@ impl State {
             .chain(removed.map(|retained| retained.name.as_str()))
             .collect();
         names.sort_unstable();
+        names.dedup();
         names
     }
 }

@@ -5,6 +5,7 @@ use waxseal_secrets::Kind;
 use super::{RETENTION_SECS, tests::*};
 use crate::{
     Applied, PayloadId, Refusal, State,
+    backup::protection,
     objects::{
         Annotations, Cluster, Config, ConfigSpec, ConfineStack, Confinement, CreateConfig,
         CreateSecret, Driver, HeldValue, PurgeSecret, RemoveConfig, Secret, SecretSpec,
@@ -174,7 +175,7 @@ fn an_unchanged_file_continues_with_the_updated_value() {
         for _ in 0..2 {
             file.remove(&mut state);
             assert_eq!(count(&state), 1);
-            assert_eq!(state.generated_without_backup(), [""; 0]);
+            assert_eq!(protection(&state).unsaved, [""; 0]);
             // The second deploy is an update.
             for _ in 0..2 {
                 assert_eq!(file.deploy(&mut state, "file").changes.len(), 1);

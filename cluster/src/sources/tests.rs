@@ -11,6 +11,7 @@ use crate::{
     PayloadId, Refusal, State,
     access::GrantKind,
     audit::start_command,
+    backup::protection,
     objects::{
         ChangeVersions, Cluster, ConfineStack, Confinement, Driver, ImportSecrets, OriginChange,
         PurgeSecret, RemoveSecret, RemoveSource, Secret, SecretKeys, SecretOrigin, SecretSource,
@@ -36,7 +37,7 @@ pub(super) fn parse(driver: &str, options: &[(&str, &str)]) -> Result<SecretOrig
     take_origin(&mut spec).map(Option::unwrap)
 }
 
-pub(super) fn generated() -> SecretOrigin {
+pub(crate) fn generated() -> SecretOrigin {
     parse("generate", &[("rotate", "1h")]).unwrap()
 }
 
@@ -102,7 +103,7 @@ fn secret(id: &str, name: &str, data: &[u8]) -> Secret {
     op.secret.unwrap()
 }
 
-pub(super) fn create(id: &str, name: &str, data: &[u8], origin: Option<SecretOrigin>) -> Op {
+pub(crate) fn create(id: &str, name: &str, data: &[u8], origin: Option<SecretOrigin>) -> Op {
     let mut secret = secret(id, name, data);
     secret.origin = origin.map(Box::new);
     Op::CreateSecret(crate::objects::CreateSecret {
@@ -554,12 +555,12 @@ fn a_rescued_value_is_protected_although_its_secret_isnt_generated() {
     let mut node = crate::objects::Node::clone(state.nodes().next().unwrap());
     node.unsaved_values.get_or_insert_default().values = vec![held.clone()];
     state.set_node(&node.id.clone(), Some(node));
-    assert!(state.generated_without_backup().is_empty());
+    assert!(protection(&state).unsaved.is_empty());
     for (data, is_saved) in [("wrong", false), ("rescued", true)] {
         let update = versions("s", Change::Data(data.into()));
         run(&mut state, Op::ChangeVersions(update)).unwrap();
         assert_eq!(state.unsaved().has_saved("n", &held), is_saved);
-        assert_eq!(state.generated_without_backup(), ["pw"]);
+        assert_eq!(protection(&state).unsaved, ["pw"]);
     }
     run(&mut state, remove("s")).unwrap();
     assert!(state.unsaved().has_saved("n", &held));

@@ -1,6 +1,7 @@
 //! The data directory: formats, disk faults, crashes, and backups.
 
 mod backup;
+mod custody;
 mod disk;
 mod formats;
 mod kill;

@@ -189,7 +189,12 @@ fn autolock(group: &GroupStatus) -> &'static str {
 /// Returns the age of the last backup, or `None` if the manager couldn't read the cluster state.
 fn last_backup(group: &GroupStatus) -> Option<String> {
     let at = group.last_backup_at.as_deref();
-    let age = at.map_or_else(|| "none recorded".to_owned(), ago);
+    let age = match (at, &group.outdated_backup) {
+        (None, None) => "none recorded".to_owned(),
+        (None, Some(reason)) => format!("none usable ({reason})"),
+        (Some(at), None) if group.unsaved_secrets.is_empty() => ago(at),
+        (Some(at), _) => format!("{}, but a new backup is due", ago(at)),
+    };
     group.managers_up.is_some().then_some(age)
 }
 

@@ -1,6 +1,7 @@
 //! The steps that create the demo cluster and remove it again.
 
 use serde_json::json;
+use waxseal_api::LeaveMode;
 use waxseal_api_types::docker::{LocalNodeState, Node, NodeState};
 use waxseal_client::Client;
 use zeroize::Zeroizing;
@@ -119,7 +120,7 @@ pub(super) async fn remove(demo: &mut DemoCluster, log: &mut StepLog) -> Result<
 }
 
 pub(super) async fn leave(client: &Client) -> Result<(), Failure> {
-    swarm::leave(client, true).await?;
+    swarm::leave(client, LeaveMode::DiscardUnsaved).await?;
     match status::state(client).await? {
         LocalNodeState::Inactive => Ok(()),
         state => Err(Failure::refused(format!(

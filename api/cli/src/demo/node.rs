@@ -16,6 +16,7 @@ use tokio::{
     process::{Child, Command},
     time::timeout,
 };
+use waxseal_api::LeaveMode;
 use waxseal_client::{Client, Socket};
 
 use super::leftovers::Leftovers;
@@ -214,7 +215,11 @@ impl DemoNode {
 
     /// Leaves the cluster. Ignores errors, because the daemon is stopped next in any case.
     pub(super) async fn leave(&self) {
-        let _ = timeout(LEAVE_TIMEOUT, swarm::leave(&self.client(), true)).await;
+        let _ = timeout(
+            LEAVE_TIMEOUT,
+            swarm::leave(&self.client(), LeaveMode::DiscardUnsaved),
+        )
+        .await;
     }
 
     /// Lets the daemon keep running after this process exits.

@@ -238,13 +238,21 @@ fn protection(cx: &Context, cluster: &Cluster) -> Markup {
             (tile("Autolock", "Off", Tone::Warn, "Keys are readable on disk"))
         }
         @let at = group.last_backup_at.as_deref().unwrap_or_default();
-        @let age = html! { @if at.is_empty() { "Never" } @else { (dates::relative(cx, at)) } };
-        @match tone_of(cx, WarningCode::BackupOverdue).or(tone_of(cx, WarningCode::BackupOutdated)) {
+        @let never = if group.outdated_backup.is_some() { "None usable" } else { "Never" };
+        @let age = html! { @if at.is_empty() { (never) } @else { (dates::relative(cx, at)) } };
+        @match BACKUP_CODES.into_iter().find_map(|code| tone_of(cx, code)) {
             Some(tone) => (tile("Last backup", age, tone, "A backup is due")),
             None => (tile("Last backup", age, Tone::Good, "Within a day")),
         }
     }
 }
+
+/// The findings that a new backup would clear.
+const BACKUP_CODES: [WarningCode; 3] = [
+    WarningCode::BackupOutdated,
+    WarningCode::GeneratedValueWithoutBackup,
+    WarningCode::BackupOverdue,
+];
 
 fn tone_of(cx: &Context, code: WarningCode) -> Option<Tone> {
     let mut findings = cx.diagnosis.findings.iter();

@@ -11,9 +11,10 @@ use tokio::sync::broadcast;
 use tokio_util::sync::CancellationToken;
 use waxseal_agent::{RejoinStatus, SessionStatus};
 use waxseal_api::{
-    ClusterError, DaemonInfo, Fetched, ImageDescription, InitRequest, JoinRequest, LocalNode,
-    LogLine, LogRequest, ManagerGroup, Membership, NodeControl, Registry, RegistryCredentials,
-    RegistryError, RestoreRequest, Restored, ShareProgress, StateReader, Store, Unlocked, Warning,
+    ClusterError, DaemonInfo, Fetched, ImageDescription, InitRequest, JoinRequest, LeaveMode,
+    LocalNode, LogLine, LogRequest, ManagerGroup, Membership, NodeControl, Registry,
+    RegistryCredentials, RegistryError, RestoreRequest, Restored, ShareProgress, StateReader,
+    Store, Unlocked, Warning,
 };
 use waxseal_api_types::{
     addresses::{AddressRequest, NodeAddresses},
@@ -284,9 +285,9 @@ impl NodeControl for DaemonCluster {
         self.0.wait_until_self_unlockable().await
     }
 
-    async fn leave(&self, force: bool) -> Result<(), ClusterError> {
+    async fn leave(&self, mode: LeaveMode) -> Result<(), ClusterError> {
         detached(&self.0, async move |daemon| {
-            daemon.leave_cluster(force).await?;
+            daemon.leave_cluster(mode).await?;
             daemon.wait_for_engine_leave().await;
             Ok(())
         })

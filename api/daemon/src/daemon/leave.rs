@@ -3,12 +3,14 @@
 use std::time::Duration;
 
 use tokio::time::Instant;
-use waxseal_api::ClusterError;
+use waxseal_api::{ClusterError, LeaveMode};
 use waxseal_autolock::{LocalNodeEvent, LocalNodeState};
 use waxseal_cluster::{
     State,
+    backup::{leave_refusal, protection},
     objects::{Actor, NodeRole, Reachability, UpdateNode, actor::Who, command::Op},
     plan::is_being_demoted,
+    trust::unlock_key,
 };
 use waxseal_manager::{Leader, Manager, ProposeError};
 
@@ -57,7 +59,8 @@ const HANDING_OVER: &str = "this node did not leave, because the other managers 
 
 impl Daemon {
     /// Leaves the cluster and removes all its files.
-    pub(crate) async fn leave_cluster(&self, force: bool) -> Result<(), ClusterError> {
+    pub(crate) async fn leave_cluster(&self, mode: LeaveMode) -> Result<(), ClusterError> {
+        let force = mode != LeaveMode::Plain;
         if !force {
             self.wait_for_role_change().await;
         }
@@ -94,6 +97,10 @@ impl Daemon {
                 is_joining = file.is_ok_and(|file| file.phase() == Phase::JoiningRaft);
                 if let Some(manager) = member.local_manager.manager() {
                     demote_before_leaving(&manager, &member.node_file.node_id).await;
+                    // Check this afterward, because the other managers may be leaving too.
+                    if mode != LeaveMode::DiscardUnsaved {
+                        check_unsaved_values(&manager).await?;
+                    }
                     if !is_repeated && is_handing_over(&manager) {
                         *rejected_at = Some(Instant::now());
                         return Err(ClusterError::LeaveRefused(HANDING_OVER.to_owned()));
@@ -244,6 +251,34 @@ impl Daemon {
 struct ReachabilityCounts {
     reachable: usize,
     unreachable: usize,
+}
+
+/// Fails if this is the last manager, and it has generated values that no backup contains. Without
+/// a quorum, the operator can't create a backup, so the manager may leave.
+async fn check_unsaved_values(manager: &Manager) -> Result<(), ClusterError> {
+    let members = manager.raft.members();
+    let is_last = |state: &State| {
+        let is_leaving = |id: &str| state.node(id).is_some_and(|node| is_being_demoted(node));
+        let voters = members
+            .iter()
+            .filter(|it| it.voter && !is_leaving(&it.node_id));
+        voters.map(|it| it.node_id.as_str()).eq([manager.node_id()])
+    };
+    if !manager.read(is_last) {
+        return Ok(());
+    }
+    // A manager that has just started may still be replaying its log.
+    let is_current = tokio::time::timeout(DEMOTION_TIMEOUT, manager.linearize())
+        .await
+        .is_ok_and(|it| it.is_ok());
+    if !is_current && members.iter().filter(|it| it.voter).count() > 1 {
+        return Ok(());
+    }
+    let refusal = manager.read(|state| {
+        let has_autolock = state.cluster().is_some_and(|it| unlock_key::is_on(it));
+        leave_refusal(&protection(state).unsaved, has_autolock)
+    });
+    refusal.map_or(Ok(()), |text| Err(ClusterError::LeaveRefused(text)))
 }
 
 /// Returns true if this manager's demotion is waiting even though all managers are online.

@@ -21,6 +21,7 @@ use waxseal_api_types::findings::Finding;
 use waxseal_autolock::LocalNodeState;
 use waxseal_cluster::{
     PayloadId, State,
+    backup::protection,
     objects::{NodeState, Reachability, TaskState},
     plan::shown_state,
 };
@@ -339,9 +340,9 @@ fn objects(page: &mut Page, manager: &Manager, now: OffsetDateTime) {
         "days",
         objects.unused_contents,
     );
-    let help = "When the last complete backup was stored, or 0 if none is recorded";
+    let help = "When the last backup that can still be decrypted was stored, or 0 if there is none";
     let last_backup = manager
-        .read(State::last_backup_at)
+        .read(|state| protection(state).stored_at)
         .map_or(0, |at| at.seconds);
     page.gauge("waxseal_last_backup_timestamp_seconds", help, last_backup);
     let help = "Number of managers by reachability, as seen by the leader";

@@ -14,6 +14,7 @@ use super::forced::ForcedSettings;
 use super::overlay;
 use super::signer::{check_addresses, external_cas, external_cas_of};
 use crate::{
+    LeaveMode,
     cluster::{ClusterError, InitRequest, JoinRequest, LocalNode, LocalNodeState},
     http::{
         error::ApiError,
@@ -62,7 +63,7 @@ pub(super) async fn init(
         && let Err(error) = rotate_to(&api, actor, external_root).await
     {
         if !was_member {
-            api.node.leave(true).await?;
+            api.node.leave(LeaveMode::Forced).await?;
             api.hub.forget();
         }
         return Err(settings_error(&error));

@@ -15,6 +15,7 @@ use axum::{extract::State, response::Response};
 use http::StatusCode;
 
 use crate::{
+    LeaveMode,
     cluster::ClusterError,
     http::{
         error::{ApiError, NOT_A_MANAGER, NOT_PART},
@@ -49,7 +50,9 @@ pub(crate) fn routes() -> Routes {
         .post(
             "/swarm/leave",
             Permission::LEAVE,
-            doc("Leave the cluster").query(&["force"]).empty(),
+            doc("Leave the cluster")
+                .query(&["force", "discardUnsaved"])
+                .empty(),
             leave,
         )
         .post(
@@ -87,7 +90,9 @@ async fn inspect(State(api): State<ApiState>) -> Result<Response, ApiError> {
 }
 
 async fn leave(State(api): State<ApiState>, params: Params) -> Result<Response, ApiError> {
-    match api.node.leave(params.lenient_bool("force")).await {
+    let [force, discard_unsaved] = ["force", "discardUnsaved"].map(|key| params.lenient_bool(key));
+    let mode = LeaveMode::new(force, discard_unsaved);
+    match api.node.leave(mode).await {
         Ok(()) => {
             api.hub.forget();
             Ok(respond::empty(StatusCode::OK))

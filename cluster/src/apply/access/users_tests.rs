@@ -226,6 +226,7 @@ fn a_restore_keeps_users_but_not_their_certificates() {
         node: node("new", NodeRole::Manager),
         now: at(1000),
         backup_at: None,
+        has_recipients: true,
         tokens: JoinTokens::default(),
         unlock_key: None,
         root: RestoredRoot::Kept,

@@ -11,6 +11,7 @@ use crate::sources::{
 };
 use crate::{
     PayloadId, Refusal, State,
+    backup::protection,
     objects::{
         AcmeCertificate, AcmeSource, ChangeVersions, Cluster, OriginChange, RecordOrder,
         SecretOrigin, SecretSource, SetSource, SourceGrant, UpdateSecret, certificate_order::Stage,
@@ -235,7 +236,7 @@ fn a_retained_certificate_returns_only_for_the_same_names() {
     )
     .unwrap();
     run(&mut state, remove("a")).unwrap();
-    assert_eq!(state.generated_without_backup(), [""; 0]);
+    assert_eq!(protection(&state).unsaved, [""; 0]);
     add(&mut state, "b", "www.shop.test");
     assert_eq!(contents(&state, "b"), ("placeholder".into(), false));
     run(&mut state, remove("b")).unwrap();

@@ -48,20 +48,6 @@ pub struct RotationPlan {
     pub compromised: bool,
 }
 
-/// Why a backup is out of date.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum OutdatedBackup {
-    /// The backup lacks the floor of the trust history.
-    #[error(
-        "the last backup is from before a change of the managers or the CA, so after a restore, \
-         each worker would need `waxseal node rejoin`"
-    )]
-    StrandsWorkers,
-    /// The backup has a replaced key that a restore would bring back.
-    #[error("restoring the last backup would bring back a key that has been replaced")]
-    RevivesKey,
-}
-
 impl Credential {
     /// Returns `None` if the cluster doesn't have this credential, or replaces it automatically.
     pub fn progress(&self, state: &State) -> Option<Progress> {
@@ -193,20 +179,6 @@ pub fn exposure(state: &State) -> Option<(&str, Vec<&'static Credential>)> {
     };
     let keys: Vec<_> = CREDENTIALS.iter().filter(is_in_use).collect();
     (!keys.is_empty()).then_some((name, keys))
-}
-
-/// Decides whether the last backup is out of date. Returns `None` if there is no backup.
-pub fn outdated_backup(state: &State) -> Option<OutdatedBackup> {
-    state.last_backup_at()?;
-    let lacks = |version: fn(&KeyLedger) -> u64| {
-        ledger(state).map(version) > state.cluster().map(|cluster| cluster.backup_version)
-    };
-    if history::of(state).is_some_and(|history| history.is_floor_due)
-        || lacks(|ledger| ledger.floor_version)
-    {
-        return Some(OutdatedBackup::StrandsWorkers);
-    }
-    lacks(|ledger| ledger.key_version).then_some(OutdatedBackup::RevivesKey)
 }
 
 /// Facts about a command that must be collected before it is applied.

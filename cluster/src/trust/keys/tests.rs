@@ -10,6 +10,7 @@ use super::*;
 use crate::{
     FirstManager, RestoredRoot,
     audit::start_command,
+    backup::{OutdatedBackup, protection},
     objects::{
         AccessAuthority, AcmeAccount, AcmeSource, Certificate, DismissExposure, ExternalCa,
         IdentityAuthority, IdentityRoot, IssuanceState, JoinTokens, JwtSigningKey, ManagerStatus,
@@ -333,7 +334,10 @@ impl World {
 
     fn back_up(&mut self) -> State {
         let (backup, state_version) = (self.state.clone(), self.state.version());
-        self.run(Op::RecordBackup(RecordBackup { state_version }));
+        self.run(Op::RecordBackup(RecordBackup {
+            state_version,
+            has_recipients: true,
+        }));
         backup
     }
 
@@ -344,6 +348,7 @@ impl World {
             node: node("new", NodeRole::Manager),
             now: at(5000),
             backup_at: Some(at(1000)),
+            has_recipients: true,
             tokens: JoinTokens::default(),
             unlock_key: None,
             root: RestoredRoot::Kept,
@@ -505,15 +510,18 @@ fn routine_network_keys_and_a_backup_that_overlaps_a_change_are_judged_correctly
     let mut world = World::new();
     world.replace(row(Method::NodeCa));
     world.extend();
-    assert_eq!(outdated_backup(&world.state), None);
+    assert_eq!(protection(&world.state).outdated, None);
     world.back_up();
     world.rotate_network_keys();
-    assert_eq!(outdated_backup(&world.state), None);
+    assert_eq!(protection(&world.state).outdated, None);
     let state_version = world.state.version();
     world.replace(row(Method::TokenKey));
-    world.run(Op::RecordBackup(RecordBackup { state_version }));
+    world.run(Op::RecordBackup(RecordBackup {
+        state_version,
+        has_recipients: true,
+    }));
     assert_eq!(
-        outdated_backup(&world.state),
+        protection(&world.state).outdated,
         Some(OutdatedBackup::RevivesKey)
     );
 }
@@ -600,10 +608,10 @@ fn a_backup_is_out_of_date_once_the_new_level_sets_the_floor() {
     world.back_up();
     world.add_manager("m2", 2);
     world.extend();
-    assert_eq!(outdated_backup(&world.state), None);
+    assert_eq!(protection(&world.state).outdated, None);
     world.update(|cluster| cluster.feature_level = RELEASE_0_4_LEVEL);
     assert_eq!(
-        outdated_backup(&world.state),
+        protection(&world.state).outdated,
         Some(OutdatedBackup::StrandsWorkers)
     );
 }
@@ -645,7 +653,7 @@ proptest! {
             } else {
                 Some(OutdatedBackup::StrandsWorkers)
             };
-            prop_assert_eq!(outdated_backup(&world.state), expected);
+            prop_assert_eq!(protection(&world.state).outdated, expected);
         }
     }
 
@@ -688,7 +696,7 @@ fn a_new_acme_key_is_only_staged_until_its_account_replaces_the_old_one() {
     world.run(world.acme_source(&new, b""));
     assert_eq!(progress(&world), Progress::Replaced);
     assert_eq!(
-        outdated_backup(&world.state),
+        protection(&world.state).outdated,
         Some(OutdatedBackup::RevivesKey)
     );
 }

@@ -1,16 +1,16 @@
 //! `waxseal backup create`.
 
 use std::{
-    fs::File,
     io::{self, IsTerminal, Write},
-    os::fd::AsFd,
     path::{Path, PathBuf},
 };
 
 use serde_json::json;
+use waxseal_autolock::backup::ClusterMark;
 use waxseal_client::{Client, next_body_chunk};
+use waxseal_cluster::counted;
 
-use super::{folder, new_file::NewFile, openers::SealFlags};
+use super::{folder, new_file::NewFile, openers::SealFlags, stdout::Stdout};
 use crate::{
     dry_run,
     failure::Failure,
@@ -32,7 +32,8 @@ If you specify a directory, the file gets a timestamped name. To check a backup,
 pub(crate) struct Args {
     #[command(flatten)]
     seal: SealFlags,
-    /// Keep this many automatically named backups in the directory, and remove older ones
+    /// Keep this many of the cluster's automatically named backups in the directory, and remove its
+    /// older ones
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     keep: Option<u32>,
     #[arg(long, value_enum, default_value_t, help = "Output format")]
@@ -64,8 +65,14 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
     if let Some(keep) = args.keep.filter(|_| args.dry_run) {
         // This fails unless the daemon is a running manager.
         client.managers().await?;
-        let path = timestamped_path(&args.file)?;
-        let old = remove_old(&args.file, &path, keep, true)?;
+        let (path, ()) = unused_path(&args.file, |path| Ok((!path.exists()).then_some(()))).await?;
+        let mark = client
+            .status()
+            .await?
+            .group
+            .and_then(|group| group.backup_mark);
+        let mark = mark.as_deref().and_then(ClusterMark::parse);
+        let old = remove_old(&args.file, &path, mark.as_ref(), keep, true)?;
         let removals = old.iter().map(|path| format!("remove {}", path.display()));
         let write = [format!("write {}", path.display())];
         return dry_run::would(args.format, write.into_iter().chain(removals));
@@ -76,7 +83,9 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
     };
     let new = match (is_stdout, is_folder) {
         (true, _) => None,
-        (false, true) => Some(create_timestamped_file(&args.file, failed).await?),
+        (false, true) => {
+            Some(unused_path(&args.file, |path| NewFile::begin(path).map_err(failed)).await?)
+        }
         (false, false) => {
             let new = NewFile::begin(&args.file).map_err(failed)?;
             let taken = || {
@@ -94,11 +103,17 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
         .get("waxseal-state-version")
         .and_then(|value| value.to_str().ok()?.parse().ok());
     let Some((path, mut new)) = new else {
+        let mut out = Stdout::open().map_err(not_received)?;
+        let is_discarded = out.is_discarded().map_err(not_received)?;
         while let Some(part) = next_body_chunk(&mut response, "the backup").await? {
-            output::raw(&part)?;
+            out.write(&part).map_err(not_received)?;
         }
-        sync_stdout().map_err(failed)?;
-        record_backup_stored(client, version).await;
+        out.finish().map_err(not_received)?;
+        if is_discarded {
+            output::note("warning: the backup doesn't count, because it was written to /dev/null");
+        } else {
+            record_backup_stored(client, version).await;
+        }
         return Ok(());
     };
     let mut bytes = 0;
@@ -109,7 +124,10 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
     new.finish().map_err(failed)?;
     record_backup_stored(client, version).await;
     let removed = match args.keep {
-        Some(keep) => remove_old(&args.file, &path, keep, false)?,
+        Some(keep) => {
+            let mark = folder::mark_of(&path);
+            remove_old(&args.file, &path, mark.as_ref(), keep, false)?
+        }
         None => Vec::new(),
     };
     match args.format {
@@ -126,36 +144,32 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
     }
 }
 
-/// Creates a file with a timestamped name. If another manager has taken the name, waits for a later
-/// timestamp, so that names sort in creation order.
-async fn create_timestamped_file(
+/// Finds a timestamped name that `claim` accepts. If another manager has taken the name, waits for a
+/// later timestamp, so that names sort in creation order.
+async fn unused_path<T>(
     dir: &Path,
-    failed: impl Fn(io::Error) -> Failure,
-) -> Result<(PathBuf, NewFile), Failure> {
+    claim: impl Fn(&Path) -> Result<Option<T>, Failure>,
+) -> Result<(PathBuf, T), Failure> {
     Wait::new("an unused file name", None)
         .until(async |_| {
-            let path = timestamped_path(dir)?;
-            Ok(NewFile::begin(&path)
-                .map_err(&failed)?
-                .map(|new| (path, new)))
+            let path = folder::name(now()).map(|name| dir.join(name));
+            let path = path
+                .ok_or_else(|| Failure::refused("this host's clock is set to an invalid time"))?;
+            Ok(claim(&path)?.map(|claimed| (path, claimed)))
         })
         .await
-}
-
-fn timestamped_path(dir: &Path) -> Result<PathBuf, Failure> {
-    let path = folder::name(now()).map(|name| dir.join(name));
-    path.ok_or_else(|| Failure::refused("this host's clock is set to an invalid time"))
 }
 
 /// Applies `--keep` and returns the removed files.
 fn remove_old(
     dir: &Path,
     written: &Path,
+    mark: Option<&ClusterMark>,
     keep: u32,
     dry_run: bool,
 ) -> Result<Vec<PathBuf>, Failure> {
     let keep = usize::try_from(keep).unwrap_or(usize::MAX);
-    let pruned = folder::prune(dir, written, keep, now(), dry_run).map_err(|error| {
+    let pruned = folder::prune(dir, written, mark, keep, now(), dry_run).map_err(|error| {
         if dry_run {
             return Failure::refused(format!("cannot read {}: {error}", dir.display()));
         }
@@ -168,6 +182,14 @@ fn remove_old(
         output::note(format!(
             "warning: --keep ignores {} because it is dated in the future; check this host's clock",
             path.display()
+        ));
+    }
+    if let Some(oldest) = pruned.unknown.first() {
+        output::note(format!(
+            "warning: --keep ignores {} that it can't identify as this cluster's, starting with {}; \
+             delete such files yourself when no cluster needs them",
+            counted(pruned.unknown.len(), "backup"),
+            oldest.display()
         ));
     }
     Ok(pruned.removed)
@@ -188,11 +210,14 @@ async fn record_backup_stored(client: &Client, state_version: Option<u64>) {
     }
 }
 
-/// Syncs standard output to disk if it was redirected to a file.
-fn sync_stdout() -> io::Result<()> {
-    let file = File::from(io::stdout().as_fd().try_clone_to_owned()?);
-    if file.metadata()?.is_file() {
-        file.sync_all()?;
+fn not_received(error: io::Error) -> Failure {
+    match error.kind() {
+        io::ErrorKind::BrokenPipe => Failure::refused(
+            "the backup is incomplete, because the program that was reading it closed its input",
+        )
+        .hint("fix that program's error, and create the backup again"),
+        _ => Failure::refused(format!(
+            "cannot write the backup to standard output: {error}"
+        )),
     }
-    Ok(())
 }

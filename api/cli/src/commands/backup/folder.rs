@@ -1,7 +1,8 @@
 //! Timestamped backup names, and pruning for `--keep`.
 
 use std::{
-    fs, io,
+    fs::{self, File},
+    io,
     path::{Path, PathBuf},
 };
 
@@ -9,8 +10,12 @@ use time::{
     Duration, OffsetDateTime, PrimitiveDateTime, format_description::BorrowedFormatItem,
     macros::format_description,
 };
+use waxseal_autolock::backup::ClusterMark;
 
-use super::new_file::{UNFINISHED, remove, remove_abandoned};
+use super::{
+    file::read_header,
+    new_file::{UNFINISHED, remove, remove_abandoned},
+};
 
 const NAME: &[BorrowedFormatItem<'_>] =
     format_description!("waxseal-[year][month][day]T[hour][minute][second]Z.backup");
@@ -22,6 +27,8 @@ pub(super) struct Pruned {
     pub(super) removed: Vec<PathBuf>,
     /// Backups whose names are dated in the future.
     pub(super) postdated: Vec<PathBuf>,
+    /// Backups that are either this cluster's or another one's, oldest first.
+    pub(super) unknown: Vec<PathBuf>,
 }
 
 /// Returns the file name for a backup created at `time`, which must be in UTC.
@@ -35,7 +42,14 @@ fn parse_backup_time(text: &str) -> Option<OffsetDateTime> {
     (time.year() >= 0 && name(time)? == text).then_some(time)
 }
 
-/// Removes abandoned unfinished files, and the oldest generated backups until `keep` remain.
+/// Returns the cluster that wrote a backup, or `None` if its header is unmarked or unreadable.
+pub(super) fn mark_of(path: &Path) -> Option<ClusterMark> {
+    let (header, _) = read_header(&mut File::open(path).ok()?).ok()?;
+    header.mark()
+}
+
+/// Removes the cluster's abandoned unfinished files, and its oldest automatically named backups
+/// until `keep` remain. A file belongs to the cluster only if it has the mark `own`.
 ///
 /// Both `written` and the newest backup are always kept; otherwise, two managers could remove each
 /// other's backups. Files dated in the future are neither removed nor counted, because a clock was
@@ -45,6 +59,7 @@ fn parse_backup_time(text: &str) -> Option<OffsetDateTime> {
 pub(super) fn prune(
     folder: &Path,
     written: &Path,
+    own: Option<&ClusterMark>,
     keep: usize,
     now: OffsetDateTime,
     dry_run: bool,
@@ -62,9 +77,18 @@ pub(super) fn prune(
         if !entry.file_type().is_ok_and(|kind| kind.is_file()) {
             continue;
         }
+        let mark = mark_of(&path);
+        let is_own = own.is_some() && mark.as_ref() == own;
         if unfinished.is_some() {
-            if !dry_run {
+            if is_own && !dry_run {
                 remove_abandoned(&path)?;
+            }
+        } else if !is_own {
+            let is_foreign = mark
+                .zip(own)
+                .is_some_and(|(mark, own)| !mark.is_related_to(own));
+            if !is_foreign && path != written && path.exists() {
+                pruned.unknown.push(path);
             }
         } else if time - now > CLOCK_TOLERANCE && path != written {
             pruned.postdated.push(path);
@@ -74,6 +98,7 @@ pub(super) fn prune(
     }
     backups.extend(dry_run.then(|| written.to_owned()));
     backups.sort_unstable();
+    pruned.unknown.sort_unstable();
     let surplus = backups.len().saturating_sub(keep);
     backups.pop();
     backups.retain(|path| path != written);
@@ -89,15 +114,58 @@ pub(super) fn prune(
 #[cfg(test)]
 mod tests {
     use time::macros::datetime;
+    use waxseal_autolock::backup::{FileKey, seal_header, seal_marked_header};
 
     use super::*;
 
     const NOW: OffsetDateTime = datetime!(2026-03-01 02:00 UTC);
 
-    fn backup(folder: &Path, age: Duration) -> PathBuf {
+    fn own() -> ClusterMark {
+        ClusterMark::new("prod", "2-1000")
+    }
+
+    fn header(mark: &ClusterMark) -> Vec<u8> {
+        seal_marked_header(mark, &FileKey::new(&[1; 16]), &[])
+    }
+
+    fn write(folder: &Path, age: Duration, content: &[u8]) -> PathBuf {
         let path = folder.join(name(NOW - age).unwrap());
-        fs::write(&path, "").unwrap();
+        fs::write(&path, content).unwrap();
         path
+    }
+
+    fn backup(folder: &Path, age: Duration) -> PathBuf {
+        write(folder, age, &header(&own()))
+    }
+
+    fn keep(folder: &Path, written: &Path, count: usize) -> Pruned {
+        prune(folder, written, Some(&own()), count, NOW, false).unwrap()
+    }
+
+    #[test]
+    fn only_the_clusters_own_backups_are_counted_and_removed() {
+        let dir = tempfile::tempdir().unwrap();
+        let unmarked = seal_header(&FileKey::new(&[1; 16]), &[]);
+        let others = [
+            (9, unmarked),
+            (8, header(&ClusterMark::new("prod", "1-0"))),
+            (7, header(&own())[..40].to_vec()),
+            (6, Vec::new()),
+            (5, header(&ClusterMark::new("staging", "2-1000"))),
+            (1, header(&ClusterMark::new("staging", "2-1000"))),
+        ];
+        let others = others.map(|(days, bytes)| write(dir.path(), Duration::days(days), &bytes));
+        let unfinished = dir
+            .path()
+            .join("waxseal-20240103T000000Z.backup.unfinished");
+        fs::copy(&others[4], &unfinished).unwrap();
+        let [oldest, _, written] = [4, 3, 0].map(|days| backup(dir.path(), Duration::days(days)));
+        let unmarked_run = prune(dir.path(), &written, None, 1, NOW, false).unwrap();
+        assert!(unmarked_run.removed.is_empty());
+        let pruned = keep(dir.path(), &written, 2);
+        assert_eq!(pruned.removed, [oldest]);
+        assert_eq!(pruned.unknown, others[..4]);
+        assert!(others.iter().all(|path| path.exists()) && unfinished.exists());
     }
 
     #[test]
@@ -113,22 +181,19 @@ mod tests {
             "waxseal-+20250101T000000Z.backup",
         ];
         for name in foreign {
-            fs::write(folder.join(name), "").unwrap();
+            fs::write(folder.join(name), header(&own())).unwrap();
         }
         fs::create_dir(folder.join("waxseal-20240101T000000Z.backup")).unwrap();
         let link = folder.join("waxseal-20240102T000000Z.backup");
         std::os::unix::fs::symlink(foreign[0], link).unwrap();
         fs::write(
             folder.join("waxseal-20240103T000000Z.backup.unfinished"),
-            "",
+            header(&own()),
         )
         .unwrap();
         let [oldest, _, written] = [2, 1, 0].map(|days| backup(folder, Duration::days(days)));
         assert!(written.ends_with("waxseal-20260301T020000Z.backup"));
-        assert_eq!(
-            prune(folder, &written, 2, NOW, false).unwrap().removed,
-            [oldest]
-        );
+        assert_eq!(keep(folder, &written, 2).removed, [oldest]);
         assert_eq!(fs::read_dir(folder).unwrap().count(), foreign.len() + 4);
     }
 
@@ -137,7 +202,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let [oldest, _, written, ..] =
             [2, 1, 0, -400, -401].map(|days| backup(dir.path(), Duration::days(days)));
-        let pruned = prune(dir.path(), &written, 2, NOW, false).unwrap();
+        let pruned = keep(dir.path(), &written, 2);
         assert_eq!((pruned.removed, pruned.postdated.len()), (vec![oldest], 2));
     }
 
@@ -146,9 +211,6 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let [written, other, _newest] =
             [2, 1, 0].map(|age| backup(dir.path(), Duration::seconds(age)));
-        assert_eq!(
-            prune(dir.path(), &written, 1, NOW, false).unwrap().removed,
-            [other]
-        );
+        assert_eq!(keep(dir.path(), &written, 1).removed, [other]);
     }
 }

@@ -7,6 +7,7 @@ mod new_file;
 mod next_steps;
 mod openers;
 mod restore;
+mod stdout;
 mod verify;
 
 use waxseal_client::Client;

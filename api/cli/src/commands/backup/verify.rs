@@ -1,18 +1,13 @@
 //! `waxseal backup verify`, which works without a daemon or a cluster.
 
-use std::{path::PathBuf, sync::Arc};
+use std::path::PathBuf;
 
 use serde_json::json;
-use waxseal_autolock::backup::OpenReader;
-use waxseal_cluster::{
-    backup::{BackupReader, inspect},
-    counted, date_time,
-};
-use waxseal_daemon::PageCipher;
+use waxseal_cluster::{backup::inspect, counted, date_time};
 
 use super::{file, openers::OpenFlags};
 use crate::{
-    failure::{Exit, Failure, chain},
+    failure::{Exit, Failure},
     output::{self, Format, Pairs, format_timestamp, now, shown},
 };
 
@@ -32,19 +27,9 @@ pub(crate) struct Args {
 }
 
 pub(super) fn run(args: &Args) -> Result<(), Failure> {
-    let name = args.file.display();
-    let refused = |error: &(dyn std::error::Error + 'static)| {
-        Failure::refused(format!("{name}: {}", chain(error)))
-            .hint("this backup cannot be restored; use an older one")
-    };
     let opened = file::open(&args.file, &args.open)?;
-    let cipher = PageCipher::new().map_err(|error| Failure::refused(chain(&error)))?;
-    let reader = OpenReader::new(opened.content, &opened.key).map_err(|error| refused(&error))?;
-    let reader = BackupReader::new(reader).map_err(|error| refused(&error))?;
-    let head = reader.head().clone();
-    let state = reader
-        .into_state(Arc::new(cipher))
-        .map_err(|error| refused(&error))?;
+    let openers = opened.header.openers();
+    let (head, state) = opened.read_state(&args.file)?;
     let found = inspect(&state, now());
     let made_at = head.made_at.as_ref().and_then(date_time);
     let made_at = made_at.map_or_else(String::new, format_timestamp);
@@ -59,7 +44,7 @@ pub(super) fn run(args: &Args) -> Result<(), Failure> {
                 "made_at": made_at, "cluster_id": head.cluster_id, "manager": head.hostname,
                 "version": head.binary, "managers": found.managers, "workers": found.workers,
                 "objects": counts, "autolock": found.autolock, "problems": found.problems,
-                "audit_checkpoint": head.audit_checkpoint, "opens_with": opened.header.openers(),
+                "audit_checkpoint": head.audit_checkpoint, "opens_with": openers,
                 "has_root_key": found.has_root_key,
                 "root_expires_at": found.root_expires_at.map(format_timestamp),
             })
@@ -89,7 +74,7 @@ pub(super) fn run(args: &Args) -> Result<(), Failure> {
                 format!("{made_at}, by {} ({})", shown(&head.hostname), head.binary),
             )
             .add("Cluster", head.cluster_id)
-            .add("Opens with", opened.header.openers())
+            .add("Opens with", openers)
             .add("Managers", found.managers.join(", "))
             .add("Workers", found.workers.join(", "))
             .add("Contents", counts.join(", "))

@@ -12,11 +12,13 @@ mod update;
 use clap::Subcommand;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
+use waxseal_api::LeaveMode;
 use waxseal_api_types::{
     docker::{LocalNodeState, SwarmSummary},
     status::LocalRole,
 };
 use waxseal_client::Client;
+use waxseal_cluster::backup::leave_refusal;
 
 use crate::{
     commands::unlock,
@@ -72,6 +74,9 @@ pub(crate) struct LeaveArgs {
     /// are lost
     #[arg(short, long)]
     force: bool,
+    /// On the last manager, discard the generated values that no backup contains
+    #[arg(long, requires = "force")]
+    discard_unsaved: bool,
     #[arg(long, help = dry_run::HELP)]
     dry_run: bool,
 }
@@ -84,9 +89,9 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<(), Failure
         Command::Update(args) => update::run(client, args).await,
         Command::Unlock(args) => unlock::run(client, args).await,
         Command::UnlockKey(args) => keys::unlock_key(client, args).await,
-        Command::Leave(args) if args.dry_run => preview_leave(client, args.force).await,
+        Command::Leave(args) if args.dry_run => preview_leave(client, &args).await,
         Command::Leave(args) => {
-            leave(client, args.force).await?;
+            leave(client, LeaveMode::new(args.force, args.discard_unsaved)).await?;
             output::line("this node has left the cluster")
         }
         Command::Inspect(args) => inspect::run(client, args).await,
@@ -102,16 +107,23 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<(), Failure
     }
 }
 
-async fn preview_leave(client: &Client, force: bool) -> Result<(), Failure> {
+async fn preview_leave(client: &Client, args: &LeaveArgs) -> Result<(), Failure> {
     let status = client.status().await?;
     if status.state == LocalNodeState::Inactive {
         return Err(Failure::refused("this node is not part of a cluster"));
     }
     let mut actions = vec!["leave the cluster, stop this node's tasks, and erase its keys"];
     if status.state == LocalNodeState::Locked || status.role == Some(LocalRole::Manager) {
-        if !force {
+        if !args.force {
             return Err(Failure::refused("this node is a manager")
                 .hint("demote it first with `waxseal node demote`, or add --force"));
+        }
+        if let Some(group) = status.group.as_ref().filter(|it| it.quorum.voters == 1)
+            && !args.discard_unsaved
+            && let Some(refusal) =
+                leave_refusal(&group.unsaved_secrets, group.autolock == Some(true))
+        {
+            return Err(Failure::refused(refusal));
         }
         if status.group.is_some()
             && dry_run::loses_quorum(client, dry_run::Loss::Removed, |manager| manager.is_self)
@@ -129,8 +141,12 @@ async fn preview_leave(client: &Client, force: bool) -> Result<(), Failure> {
     dry_run::would(Format::Table, actions)
 }
 
-pub(crate) async fn leave(client: &Client, force: bool) -> Result<(), Failure> {
-    let query = if force { "?force=1" } else { "" };
+pub(crate) async fn leave(client: &Client, mode: LeaveMode) -> Result<(), Failure> {
+    let query = match mode {
+        LeaveMode::Plain => "",
+        LeaveMode::Forced => "?force=1",
+        LeaveMode::DiscardUnsaved => "?force=1&discardUnsaved=1",
+    };
     Ok(client.post_empty(&format!("/swarm/leave{query}")).await?)
 }
 

@@ -115,6 +115,9 @@ async fn update(
     if is_auto_locked(&swarm) != was_locked {
         keys::warn_about_unlock(client).await;
     }
+    if was_locked && !is_auto_locked(&swarm) {
+        super::warn_about_keys(client).await;
+    }
     Ok(())
 }
 

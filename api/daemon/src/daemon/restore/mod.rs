@@ -95,6 +95,7 @@ async fn restore_backup(
         node: first.node.clone(),
         now: timestamp(now),
         backup_at: head.made_at,
+        has_recipients: head.has_recipients,
         tokens: trust.tokens,
         unlock_key: future.unlock_key,
         root: trust.root,

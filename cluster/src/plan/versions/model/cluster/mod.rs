@@ -599,6 +599,7 @@ impl Simulation {
             node: manager,
             now: timestamp(self.world.now),
             backup_at: None,
+            has_recipients: true,
             tokens: JoinTokens::default(),
             unlock_key: None,
             root: RestoredRoot::Kept,
