@@ -1,6 +1,6 @@
 //! Tests which backups count, and that the only copy of a value is never lost by accident.
 
-use std::{fs, path::Path};
+use std::{fs, os::unix::fs::PermissionsExt as _, path::Path};
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
@@ -196,6 +196,90 @@ fn only_the_last_manager_with_a_quorum_refuses_to_leave() -> Result<()> {
         )?;
         second.kill()?;
         first.cli.ok_line("swarm leave --force")?;
+        Ok(())
+    })
+}
+
+#[test]
+fn a_value_is_extracted_without_a_daemon() -> Result<()> {
+    local_scenario("custody-extract", |scene| {
+        let mut node = manager(scene, "node")?;
+        let binary = b"\0\xff\r\nno newline at the end";
+        for (line, data) in [
+            ("secret create pw -", &binary[..]),
+            ("secret update pw -", b"second\n"),
+            ("config create pw -", b"a config"),
+        ] {
+            node.cli.ok_with_input(&words(line), data)?;
+        }
+        node.cli.ok_line("secret create gone --driver generate")?;
+        let (live, backup) = (path(scene, "live.backup"), path(scene, "one.backup"));
+        node.cli.ok(&["backup", "create", &live])?;
+        node.cli.ok_line("secret regenerate gone")?;
+        node.cli.ok_line("secret rm gone")?;
+        node.cli.ok(&["backup", "create", &backup])?;
+        node.stop()?;
+        let key = path(scene, "node.key");
+        let extract = |file: &str, rest: &str| {
+            let line = format!("backup extract --unlock-key-file {key} {file} {rest}");
+            node.cli.run(&words(&line))
+        };
+
+        let (taken, cut) = (path(scene, "taken"), path(scene, "cut.backup"));
+        fs::write(&taken, "kept")?;
+        fs::write(&cut, fs::read(&backup)?.split_last().context("empty")?.1)?;
+        for (file, rest, text) in [
+            (&backup, "other", "no secret or config named other"),
+            (&backup, "gone", "use --retained"),
+            (
+                &backup,
+                "pw --retained",
+                "neither --config nor --retained, or --config",
+            ),
+            (&backup, "pw --version 3", "no version 3"),
+            (&backup, "pw --version 18446744073709551615", "no version"),
+            (&backup, &format!("pw --output {taken}"), "already exists"),
+            (&cut, "pw", "corrupt"),
+        ] {
+            let output = extract(file, rest)?;
+            ensure!(output.code == 1 && output.stdout.is_empty(), "{output:?}");
+            ensure!(output.err().contains(text), "{rest}: {}", output.err());
+        }
+        ensure!(fs::read(&taken)? == b"kept");
+
+        let generated = extract(&live, "gone")?.stdout;
+        for (rest, data) in [
+            ("PW", &b"second\n"[..]),
+            ("pw --version 1", binary),
+            ("pw --config", b"a config"),
+            ("--retained gone --version 1", &generated),
+        ] {
+            let output = extract(&backup, rest)?;
+            ensure!(
+                output.code == 0 && output.stdout == data,
+                "{rest}: {output:?}"
+            );
+        }
+        let newest = extract(&backup, "gone --retained")?.stdout;
+        ensure!(newest != generated && newest.len() == generated.len());
+        let copy = path(scene, "copy");
+        extract(&backup, &format!("pw --version 1 --output {copy}"))?;
+        ensure!(fs::read(&copy)? == binary);
+        ensure!(fs::metadata(&copy)?.permissions().mode() & 0o777 == 0o600);
+
+        let rows: Vec<Value> =
+            serde_json::from_slice(&extract(&backup, "--list --format json")?.stdout)?;
+        let row = |it: &Value| {
+            format!(
+                "{} {} {} {}",
+                it["kind"], it["name"], it["version"], it["retained"]
+            )
+        };
+        let rows = Vec::from_iter(rows.iter().map(row))
+            .join(", ")
+            .replace('"', "");
+        let expected = "secret gone 1 1, secret gone 2 1, secret pw 1 null, secret pw 2 null, config pw 1 null";
+        ensure!(rows == expected, "{rows}");
         Ok(())
     })
 }

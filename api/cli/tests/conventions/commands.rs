@@ -33,6 +33,7 @@ pub(crate) const COMMANDS: &[(&str, &[Kind])] = &[
     ("audit ls", &[Chronological]),
     ("audit verify", &[Reports]),
     ("backup create", &[Reports, Destroys("--keep 1 backups")]),
+    ("backup extract", &[Reports]),
     ("backup restore", &[Reports, Waits("--passphrase-file passphrase old.backup", "/restore")]),
     ("backup verify", &[Reports]),
     ("ca rotate", &[Reports, Waits("", "/ca/rotate"), Destroys("")]),

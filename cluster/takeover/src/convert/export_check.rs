@@ -69,9 +69,8 @@ fn check_origins(state: &State, findings: &mut Findings) {
         let label = format!("secret {}", secret_name(secret));
         let problem = "the cluster has the only copy of its generated values. Docker drops the \
                        earlier versions, and erases the current one when the secret is removed";
-        let fix = "save all versions with `waxseal backup create` before you continue. To save a \
-                   plain copy of the current value, run `waxseal node copy-file` as \
-                   root on a node that runs one of its tasks. Declare the secret as external \
+        let fix = "save all versions with `waxseal backup create` before you continue, so that \
+                   `waxseal backup extract` can get them back. Declare the secret as external \
                    before you deploy its stack again, or `docker stack rm` will erase it";
         findings.notice("only-copy", &label, problem, fix);
     }

@@ -1,6 +1,7 @@
 //! `waxseal backup`.
 
 mod create;
+mod extract;
 mod file;
 mod folder;
 mod new_file;
@@ -19,11 +20,12 @@ pub(crate) use self::{
     restore::streamed_body,
 };
 
-/// Create, verify, and restore cluster backups
+/// Create, verify, and restore cluster backups, or extract a value from one
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum Command {
     Create(create::Args),
     Verify(verify::Args),
+    Extract(extract::Args),
     Restore(restore::Args),
 }
 
@@ -31,6 +33,7 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<(), Failure
     match command {
         Command::Create(args) => create::run(client, args).await,
         Command::Verify(args) => verify::run(&args),
+        Command::Extract(args) => extract::run(&args),
         Command::Restore(args) => restore::run(client, args).await,
     }
 }

@@ -43,6 +43,11 @@ impl Stdout {
         self.file.write_all(rest)
     }
 
+    /// Writes all of the output, and doesn't wait for the reader.
+    pub(super) fn write_unconfirmed(mut self, bytes: &[u8]) -> io::Result<()> {
+        self.file.write_all(bytes)
+    }
+
     /// Waits until the output is on disk, or until the reader has read all of it.
     pub(super) fn finish(mut self) -> io::Result<()> {
         self.wait_until_read()?;
