@@ -61,7 +61,10 @@ def unlock_keys(client):
     assert client.swarm.attrs["Spec"]["EncryptionConfig"]["AutoLockManagers"]
     first = key()
     assert first.startswith("SWMKEY-1-") and len(first) == 52, len(first)
-    swarm_updated(client, autolock_managers=True, rotate_manager_unlock_key=True)
+    swarm_updated(client, rotate_worker_token=True)
+    assert key() == first
+    assert client.swarm.attrs["Spec"]["Raft"]["SnapshotInterval"] == 5000
+    swarm_updated(client, rotate_manager_unlock_key=True)
     assert key() not in ("", first)
     swarm_updated(client, autolock_managers=False)
     assert key() == ""

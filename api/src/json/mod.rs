@@ -8,3 +8,4 @@ pub(crate) mod node;
 pub(crate) mod node_text;
 pub(crate) mod payload;
 pub(crate) mod swarm;
+pub(crate) mod swarm_update;

@@ -129,7 +129,7 @@ impl<'a> ClusterTlsInfo<'a> {
     }
 }
 
-/// The cluster settings, which clients always read and write in full.
+/// The cluster settings.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default, rename_all = "PascalCase")]
 pub(crate) struct Spec {
@@ -161,13 +161,13 @@ pub(crate) struct OrchestrationConfig {
 #[serde(default, rename_all = "PascalCase")]
 pub(crate) struct RaftConfig {
     #[serde(skip_serializing_if = "is_default")]
-    snapshot_interval: u64,
+    pub(super) snapshot_interval: u64,
     #[serde(skip_serializing_if = "Option::is_none")]
-    keep_old_snapshots: Option<u64>,
+    pub(super) keep_old_snapshots: Option<u64>,
     #[serde(skip_serializing_if = "is_default")]
-    log_entries_for_slow_followers: u64,
-    election_tick: u32,
-    heartbeat_tick: u32,
+    pub(super) log_entries_for_slow_followers: u64,
+    pub(super) election_tick: u32,
+    pub(super) heartbeat_tick: u32,
 }
 
 /// Part of [`Spec`].
@@ -226,7 +226,7 @@ pub(crate) struct ExternalCa {
 #[serde(default, rename_all = "PascalCase")]
 pub(crate) struct TaskDefaults {
     #[serde(skip_serializing_if = "Option::is_none")]
-    log_driver: Option<Driver>,
+    pub(super) log_driver: Option<Driver>,
 }
 
 /// Part of [`Spec`].

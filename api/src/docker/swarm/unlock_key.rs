@@ -169,7 +169,8 @@ mod tests {
         assert!(!cluster.look(ClusterState::is_unlock_key_undelivered));
 
         for _ in 0..2 {
-            update(&client, json!({})).await;
+            let spec = json!({"EncryptionConfig": {"AutoLockManagers": false}});
+            update(&client, spec).await;
             let key = client.get("/swarm/unlockkey").await.json();
             assert_eq!(key, json!({"UnlockKey": ""}));
             assert!(cluster.look(ClusterState::has_lost_autolock));

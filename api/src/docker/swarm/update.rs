@@ -23,7 +23,7 @@ use crate::{
         respond,
         state::ApiState,
     },
-    json::swarm::Spec,
+    json::{swarm::Spec, swarm_update::SpecUpdate},
 };
 
 /// The tokens and keys to rotate along with the settings update.
@@ -53,19 +53,20 @@ impl Rotate {
     }
 }
 
-/// Handles `POST /swarm/update`. The body contains the complete settings.
+/// Handles `POST /swarm/update`.
 pub(super) async fn update(
     State(api): State<ApiState>,
     params: Params,
     Caller(actor): Caller,
-    Json(mut spec): Json<Spec>,
+    Json(update): Json<SpecUpdate>,
 ) -> Result<Response, ApiError> {
     // 1. Validate the query parameters.
     let read = params.version("swarm")?;
     let rotate = Rotate::from_params(&params)?;
     // 2. Check this node's state and read the current cluster object.
     let old = api.cluster_object().await?;
-    // 3. Validate the settings.
+    // 3. Validate the resulting settings.
+    let mut spec = update.applied_to(Spec::from(old.spec()));
     if spec.name.is_empty() {
         "default".clone_into(&mut spec.name);
     }

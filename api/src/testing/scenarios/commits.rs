@@ -99,7 +99,7 @@ fn requests() -> Vec<(&'static str, &'static str, Value)> {
         ("POST /waxseal/v1/unlock-key/delivered", "", none()),
         ("POST /waxseal/v1/unlock-key/split", "", json!({"shares": 3, "threshold": 2})),
         ("POST /waxseal/v1/unlock-key/peers", "", json!({"enabled": false})),
-        ("POST /swarm/update", "", none()),
+        ("POST /swarm/update", "", json!({"EncryptionConfig": {"AutoLockManagers": false}})),
         ("POST /waxseal/v1/autolock/dismiss", "", none()),
         ("POST /waxseal/v1/native-tasks", "", json!({"limit": "nonroot"})),
         ("POST /waxseal/v1/join-tokens", "", json!({"role": "worker", "ttl_secs": 600, "uses": 1})),

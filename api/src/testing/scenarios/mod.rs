@@ -8,6 +8,7 @@ mod openapi;
 mod recorded_events;
 mod stacks;
 mod swarm;
+mod swarm_updates;
 mod system;
 mod transcripts;
 mod trust;
