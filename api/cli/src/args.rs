@@ -9,7 +9,9 @@ use crate::{
         manager, manual, network, node, secret, service, source, stack, status, swarm, takeover,
         unlock, unlock_key, user, version,
     },
-    console, daemon, demo,
+    console,
+    context::Scope,
+    daemon, demo,
     failure::Failure,
 };
 
@@ -50,7 +52,7 @@ pub(crate) struct Args {
     )]
     pub(crate) hosts: Vec<String>,
     /// Docker context to use; put this flag before the command [env: DOCKER_CONTEXT]
-    /// [default: the context from `docker context use`, if it points to a Waxseal daemon]
+    /// [default: the context from `docker context use`]
     #[arg(
         short,
         long,
@@ -118,23 +120,47 @@ pub(crate) enum Command {
 }
 
 impl Command {
-    /// Returns true if the command acts on one host, so that the current Docker context must not
-    /// redirect it. This includes backups, which a timer creates with root's Docker settings.
-    pub(crate) fn is_for_this_host(&self) -> bool {
+    /// Returns what the command is about. A new subcommand in a group that has commands about this
+    /// host is about the cluster, unless it's listed here.
+    pub(crate) fn scope(&self) -> Scope {
         use node::Command::{Address, CopyFile, ExportValues, Rejoin};
         use swarm::Command::{Init, Join, Leave, Unlock};
         match self {
-            Command::Status(_) | Command::Unlock(_) | Command::Backup(_) | Command::Takeover(_) => {
-                true
-            }
-            Command::Swarm(command) => matches!(command, Init(_) | Join(_) | Leave(_) | Unlock(_)),
-            Command::Node(command) => matches!(
-                command,
-                Address(_) | Rejoin(_) | ExportValues(_) | CopyFile(_)
-            ),
-            Command::Manager(command) => matches!(command, manager::Command::Peer(_)),
-            Command::Engine(command) => !matches!(command, engine::Command::Adopt(_)),
-            _ => false,
+            Command::Swarm(Leave(_)) => Scope::Leave,
+            Command::Version(_) => Scope::Version,
+            Command::Engine(engine::Command::Adopt(_)) => Scope::Cluster,
+            Command::Swarm(Init(_) | Join(_) | Unlock(_))
+            | Command::Node(Address(_) | Rejoin(_) | ExportValues(_) | CopyFile(_))
+            | Command::Manager(manager::Command::Peer(_))
+            | Command::Engine(_)
+            | Command::Status(_)
+            | Command::Unlock(_)
+            // A timer creates backups with root's Docker settings.
+            | Command::Backup(_)
+            | Command::Takeover(_)
+            | Command::Daemon(_)
+            | Command::Demo(_)
+            | Command::Completions(_)
+            | Command::Manual(_) => Scope::Host,
+            Command::Audit(_)
+            | Command::Ca(_)
+            | Command::Cert(_)
+            | Command::Config(_)
+            | Command::Console(_)
+            | Command::Doctor(_)
+            | Command::Events(_)
+            | Command::Identity(_)
+            | Command::JoinToken(_)
+            | Command::Manager(_)
+            | Command::Network(_)
+            | Command::Node(_)
+            | Command::Secret(_)
+            | Command::Service(_)
+            | Command::Source(_)
+            | Command::Stack(_)
+            | Command::Swarm(_)
+            | Command::UnlockKey(_)
+            | Command::User(_) => Scope::Cluster,
         }
     }
 

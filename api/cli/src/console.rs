@@ -36,7 +36,8 @@ pub(crate) async fn run(
     context: Option<String>,
     hosts: Vec<String>,
 ) -> Result<(), Failure> {
-    let (client, context) = context::resolve(context, hosts.clone(), false).await?;
+    let (client, context) =
+        context::resolve(context, hosts.clone(), context::Scope::Cluster).await?;
     // The pages explain why a daemon rejects a request, but there must be a daemon.
     match client.whoami().raw().await {
         Ok(_) | Err(Error::Rejected { .. }) => {}

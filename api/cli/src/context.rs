@@ -3,8 +3,8 @@
 //! The order is the same as in the Docker CLI: `--context` or `-H`, then `DOCKER_HOST`, then
 //! `DOCKER_CONTEXT`, then the current context. `WAXSEAL_HOST` comes just before `DOCKER_HOST`.
 //!
-//! The last two were chosen for `docker`, and may have nothing to do with Waxseal. They apply only
-//! if they point to a Waxseal daemon, and never to commands that act on this host.
+//! The last two were chosen for `docker`, and may have nothing to do with Waxseal. [`choose`]
+//! decides whether they apply to a command.
 
 use std::{
     env,
@@ -28,6 +28,43 @@ pub(crate) const DESCRIPTION_PREFIX: &str = "Waxseal user ";
 const DEFAULT: &str = "default";
 /// Maximum size of `config.json` and `meta.json`.
 const MAX_FILE_BYTES: usize = 1 << 20;
+
+/// What a command is about, which determines how the context selected for `docker` affects it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Scope {
+    /// The cluster. A remote context is never replaced with this host's cluster.
+    Cluster,
+    /// This host, whichever context is selected.
+    Host,
+    /// This host's membership. The command deletes its state, so it doesn't guess which host the
+    /// user means.
+    Leave,
+    /// The programs' versions. The command follows the context if it can.
+    Version,
+}
+
+/// The daemon that a command uses.
+enum Choice {
+    Context(Client),
+    /// This host's daemon, with the reason if the user may expect another host.
+    ThisHost(Option<String>),
+    /// The command fails for this reason.
+    Neither(String),
+}
+
+/// The reason that a context can't be loaded.
+struct Unusable {
+    problem: String,
+    /// True if the context is known to name a Unix socket.
+    is_local: bool,
+}
+
+impl From<String> for Unusable {
+    fn from(problem: String) -> Unusable {
+        let is_local = false;
+        Unusable { problem, is_local }
+    }
+}
 
 /// A context that this CLI can connect with.
 struct Context {
@@ -66,29 +103,28 @@ struct Config {
     current_context: String,
 }
 
-/// Returns the client for a command. `is_for_this_host` is true if the command acts on one node
-/// instead of the cluster.
+/// Returns the client for a command.
 pub(crate) async fn client(
     context: Option<String>,
     hosts: Vec<String>,
-    is_for_this_host: bool,
+    scope: Scope,
 ) -> Result<Client, Failure> {
-    Ok(resolve(context, hosts, is_for_this_host).await?.0)
+    Ok(resolve(context, hosts, scope).await?.0)
 }
 
 /// Returns the client for a command, and the name of the Docker context if one applies.
 pub(crate) async fn resolve(
     context: Option<String>,
     hosts: Vec<String>,
-    is_for_this_host: bool,
+    scope: Scope,
 ) -> Result<(Client, Option<String>), Failure> {
     if context.is_some() && !hosts.is_empty() {
         return Err(Failure::usage("--context and -H can't be used together")
             .hint("a context includes the daemon's address, so use only one of them"));
     }
     if let Some(name) = context.as_ref().filter(|name| *name != DEFAULT) {
-        let loaded = load(name).map_err(|problem| {
-            Failure::usage(format!("cannot use the Docker context {name:?}: {problem}"))
+        let loaded = load(name).map_err(|Unusable { problem, .. }| {
+            cannot_use(name, &problem)
                 .hint("run `docker context ls` to list the contexts, or specify a socket with -H")
         });
         return Ok((loaded?.client, Some(name.clone())));
@@ -96,28 +132,41 @@ pub(crate) async fn resolve(
     if let Some(socket) = flags::socket(hosts)? {
         return Ok((Client::new(socket), context));
     }
-    if let Some(name) = selected_context().filter(|_| context.is_none())
-        && let Some(client) = if_applicable(&name, load(&name), is_for_this_host).await
-    {
-        return Ok((client, Some(name)));
+    if let Some(name) = selected_context().filter(|_| context.is_none()) {
+        match choose(&name, load(&name), scope).await {
+            Choice::Context(client) => return Ok((client, Some(name))),
+            Choice::ThisHost(None) => {}
+            Choice::ThisHost(Some(reason)) => output::note(output::shown(&format!(
+                "warning: using this host's daemon instead of the Docker context {name:?}: {reason}"
+            ))),
+            Choice::Neither(reason) => {
+                return Err(cannot_use(&name, &reason).hint(
+                    "to use this host's daemon, add `--context default` before the command; to \
+                     list the contexts, run `docker context ls`",
+                ));
+            }
+        }
     }
     Ok((Client::new(Socket::at(DEFAULT_SOCKET)), context))
 }
 
-/// Returns the client for a context that was chosen for `docker`, or `None` if the command should
-/// use this host's daemon.
-async fn if_applicable(
-    name: &str,
-    loaded: Result<Context, String>,
-    is_for_this_host: bool,
-) -> Option<Client> {
+fn cannot_use(name: &str, problem: &str) -> Failure {
+    Failure::usage(format!("cannot use the Docker context {name:?}: {problem}"))
+}
+
+/// Decides which daemon a command uses when a context was selected for `docker`.
+async fn choose(name: &str, loaded: Result<Context, Unusable>, scope: Scope) -> Choice {
+    let follows_context = matches!(scope, Scope::Cluster | Scope::Version);
     let reason = match loaded {
         // A socket such as rootless Docker's is on this host too, so a warning isn't needed.
         Ok(Context { client, .. }) if client.is_local() => {
-            let applies = !is_for_this_host && is_waxseal(&client).await == Some(true);
-            return applies.then_some(client);
+            return if follows_context && is_waxseal(&client).await == Some(true) {
+                Choice::Context(client)
+            } else {
+                Choice::ThisHost(None)
+            };
         }
-        Ok(_) if is_for_this_host => {
+        Ok(_) if !follows_context => {
             format!(
                 "this command acts on one host; to override, add --context {} before the command",
                 shell_word(name)
@@ -125,15 +174,16 @@ async fn if_applicable(
         }
         // If the daemon doesn't respond, the command must fail instead of changing another cluster.
         Ok(found) if found.is_waxseal || is_waxseal(&found.client).await != Some(false) => {
-            return Some(found.client);
+            return Choice::Context(found.client);
         }
         Ok(_) => "it doesn't point to a Waxseal daemon".to_owned(),
-        Err(problem) => problem,
+        Err(unusable) if unusable.is_local => return Choice::ThisHost(Some(unusable.problem)),
+        Err(unusable) => unusable.problem,
     };
-    output::note(output::shown(&format!(
-        "warning: using this host's daemon instead of the Docker context {name:?}: {reason}"
-    )));
-    None
+    match scope {
+        Scope::Cluster | Scope::Leave => Choice::Neither(reason),
+        Scope::Host | Scope::Version => Choice::ThisHost(Some(reason)),
+    }
 }
 
 /// Returns the directory with the Docker CLI's settings, or `None` without a home directory.
@@ -147,7 +197,7 @@ pub(crate) fn docker_config_dir() -> Option<PathBuf> {
 /// Returns the context that `docker` would use, unless it is the default. Like `docker`, continues
 /// without `config.json` if the file is unreadable.
 fn selected_context() -> Option<String> {
-    let variable = env::var("DOCKER_CONTEXT").ok();
+    let variable = env::var_os("DOCKER_CONTEXT").map(|name| name.to_string_lossy().into_owned());
     let name = variable.filter(|name| !name.is_empty()).or_else(|| {
         let config: Config = read_json(&docker_config_dir()?.join("config.json")).ok()?;
         Some(config.current_context)
@@ -156,8 +206,8 @@ fn selected_context() -> Option<String> {
 }
 
 /// Reads a context from Docker's store, where directories are named after the context name's hash.
-fn load(name: &str) -> Result<Context, String> {
-    let store = docker_config_dir().ok_or("neither HOME nor DOCKER_CONFIG is set")?;
+fn load(name: &str) -> Result<Context, Unusable> {
+    let store = docker_config_dir().ok_or("neither HOME nor DOCKER_CONFIG is set".to_owned())?;
     let (store, id) = (store.join("contexts"), hex::encode(Sha256::digest(name)));
     let path = store.join("meta").join(&id).join("meta.json");
     let meta: Meta = read_json(&path).map_err(|error| match error.kind() {
@@ -165,15 +215,20 @@ fn load(name: &str) -> Result<Context, String> {
         _ => format!("cannot read {}: {error}", path.display()),
     })?;
     let endpoint = meta.endpoints.docker;
-    let socket = Socket::parse(&endpoint.host, "its host").map_err(|error| error.problem)?;
+    let socket = Socket::parse(&endpoint.host, "its host").map_err(|error| Unusable {
+        problem: error.problem,
+        is_local: endpoint.host.starts_with("unix://"),
+    })?;
     let tls = store.join("tls").join(&id).join("docker");
     if matches!(socket, Socket::Tcp(_)) {
         if endpoint.skip_tls_verify {
-            return Err("it doesn't verify the daemon's certificate".to_owned());
+            return Err("it doesn't verify the daemon's certificate"
+                .to_owned()
+                .into());
         }
         let mut files = ["ca.pem", "cert.pem", "key.pem"].into_iter();
         if let Some(file) = files.find(|file| !tls.join(file).exists()) {
-            return Err(format!("TCP requires mutual TLS, but it has no {file}"));
+            return Err(format!("TCP requires mutual TLS, but it has no {file}").into());
         }
     }
     let description = meta.metadata["Description"].as_str().unwrap_or_default();
@@ -210,11 +265,28 @@ mod tests {
 
     use super::*;
 
-    async fn applies(client: Client, is_for_this_host: bool) -> bool {
-        let is_waxseal = false;
-        let loaded = Ok(Context { client, is_waxseal });
-        let chosen = if_applicable("prod", loaded, is_for_this_host).await;
-        chosen.is_some()
+    const SCOPES: [Scope; 4] = [Scope::Cluster, Scope::Leave, Scope::Host, Scope::Version];
+
+    /// Returns the outcome for each of the [`SCOPES`].
+    async fn outcomes(load: impl Fn() -> Result<Context, Unusable>) -> String {
+        let mut outcomes = Vec::new();
+        for scope in SCOPES {
+            outcomes.push(match choose("prod", load(), scope).await {
+                Choice::Context(_) => "context",
+                Choice::ThisHost(None) => "host",
+                Choice::ThisHost(Some(_)) => "warns",
+                Choice::Neither(_) => "fails",
+            });
+        }
+        outcomes.join(" ")
+    }
+
+    async fn outcomes_with(client: Client) -> String {
+        outcomes(|| {
+            let (client, is_waxseal) = (client.clone(), false);
+            Ok(Context { client, is_waxseal })
+        })
+        .await
     }
 
     /// Returns a client for a server that always responds with `version`.
@@ -235,14 +307,30 @@ mod tests {
     async fn a_current_context_on_this_host_applies_only_if_it_leads_to_waxseal() {
         let dir = tempfile::tempdir().unwrap();
         let at = |name: &str| dir.path().join(name);
-        assert!(!applies(Client::new(Socket::at(at("stopped"))), false).await);
+        let stopped = Client::new(Socket::at(at("stopped")));
         let rootless = server(at("rootless"), r#"{"Components": [{"Name": "Engine"}]}"#);
-        assert!(!applies(rootless, false).await);
+        for client in [stopped, rootless] {
+            assert_eq!(outcomes_with(client).await, "host host host host");
+        }
         let attached = server(at("attached"), r#"{"Components": [{"Name": "Waxseal"}]}"#);
-        assert!(applies(attached, false).await);
         let alone = server(at("alone"), r#"{"Platform": {"Name": "Waxseal"}}"#);
-        assert!(!applies(alone.clone(), true).await);
-        assert!(applies(alone, false).await);
+        for client in [attached, alone] {
+            assert_eq!(outcomes_with(client).await, "context host host context");
+        }
+    }
+
+    #[tokio::test]
+    async fn an_unusable_context_stops_cluster_commands_unless_it_is_local() {
+        for (is_local, expected) in [
+            (false, "fails fails warns warns"),
+            (true, "warns warns warns warns"),
+        ] {
+            let load = || {
+                let problem = String::new();
+                Err(Unusable { problem, is_local })
+            };
+            assert_eq!(outcomes(load).await, expected);
+        }
     }
 
     #[tokio::test]
@@ -251,31 +339,31 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let socket = Socket::parse("tcp://127.0.0.1:1", "").unwrap();
         let remote = Client::new(socket).with_tls_dir(dir.path().to_owned());
-        assert!(!applies(remote.clone(), true).await);
-        assert!(applies(remote, false).await);
+        assert_eq!(outcomes_with(remote).await, "context fails warns context");
     }
 
     #[test]
     fn commands_for_one_host_are_recognized() {
         for (line, expected) in [
-            ("swarm leave --force", true),
-            ("swarm init", true),
-            ("unlock", true),
-            ("engine detach", true),
-            ("backup create -", true),
-            ("takeover run", true),
-            ("manager peer 10.0.0.1", true),
-            ("node rejoin --token-file token 10.0.0.1:2377", true),
-            ("node address", true),
-            ("node export-values values", true),
-            ("node import-values values", false),
-            ("swarm inspect", false),
-            ("service ls", false),
-            ("user ls", false),
+            ("swarm leave --force", Scope::Leave),
+            ("version", Scope::Version),
+            ("swarm init", Scope::Host),
+            ("unlock", Scope::Host),
+            ("engine detach", Scope::Host),
+            ("backup create -", Scope::Host),
+            ("takeover run", Scope::Host),
+            ("manager peer 10.0.0.1", Scope::Host),
+            ("node rejoin --token-file token 10.0.0.1:2377", Scope::Host),
+            ("node address", Scope::Host),
+            ("node export-values values", Scope::Host),
+            ("node import-values values", Scope::Cluster),
+            ("swarm inspect", Scope::Cluster),
+            ("service ls", Scope::Cluster),
+            ("user ls", Scope::Cluster),
         ] {
             let words = ["waxseal"].into_iter().chain(line.split(' '));
             let args = crate::args::Args::try_parse_from(words).unwrap();
-            assert_eq!(args.command.is_for_this_host(), expected, "{line}");
+            assert_eq!(args.command.scope(), expected, "{line}");
         }
     }
 }

@@ -111,7 +111,7 @@ fn run(args: Args, underlay: fn() -> Underlay) -> Result<(), Failure> {
         Command::Audit(audit::Command::Verify(verify)) => audit::verify::run(&verify),
         Command::Secret(secret::Command::Seal(seal)) if seal.has_key() => seal.run_offline(),
         command => block_on(async {
-            let client = context::client(args.context, args.hosts, command.is_for_this_host());
+            let client = context::client(args.context, args.hosts, command.scope());
             wait::interruptible(Box::pin(command.run(client.await?))).await
         }),
     }
