@@ -25,7 +25,7 @@ mod memory;
 mod output;
 mod wait;
 
-use std::{process::ExitCode, sync::Arc};
+use std::{ffi::OsString, process::ExitCode, sync::Arc};
 
 use clap::{ArgMatches, FromArgMatches};
 use waxseal_ca::{Clock, SystemClock};
@@ -33,7 +33,7 @@ use waxseal_daemon::{Disk, OsDisk};
 
 use crate::{
     args::{Args, Command},
-    commands::{audit, completions, manual, secret},
+    commands::{audit, completions, manual, secret, service},
     failure::{Failure, runtime_failure},
 };
 
@@ -68,37 +68,38 @@ impl Default for Underlay {
 /// Parses the process's arguments and runs the command. Only the daemon calls `underlay`.
 pub fn main_on(underlay: fn() -> Underlay) -> ExitCode {
     // A task's shim must be single-threaded and have no open files, so handle it first.
-    if std::env::args_os()
-        .nth(1)
-        .is_some_and(|word| word == "shim")
-    {
+    let line = Vec::from_iter(std::env::args_os());
+    if line.get(1).is_some_and(|word| word == "shim") {
         return waxseal_native::shim_main();
     }
-    match command().try_get_matches() {
-        Ok(matches) => run_matches(matches, underlay),
+    match command().try_get_matches_from(&line) {
+        Ok(matches) => run_matches(matches, &line, underlay),
         Err(error) => {
             output::report(&docker_only::redirect(&error).unwrap_or_else(|| error.exit()))
         }
     }
 }
 
-/// Runs a command line that [`command`] has parsed, for tests that don't start a process.
-pub fn run_parsed(matches: ArgMatches) -> ExitCode {
-    run_matches(matches, Underlay::default)
+/// Runs a command `line` that [`command`] has parsed, for tests that don't start a process.
+pub fn run_parsed(matches: ArgMatches, line: &[OsString]) -> ExitCode {
+    run_matches(matches, line, Underlay::default)
 }
 
-fn run_matches(mut matches: ArgMatches, underlay: fn() -> Underlay) -> ExitCode {
+fn run_matches(mut matches: ArgMatches, line: &[OsString], underlay: fn() -> Underlay) -> ExitCode {
     let args = Args::from_arg_matches_mut(&mut matches);
     let args = args.map_err(|error| Failure::usage(error.to_string()));
-    match args.and_then(|args| run(args, underlay)) {
+    match args.and_then(|args| run(args, line, underlay)) {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => output::report(&failure),
     }
 }
 
-fn run(args: Args, underlay: fn() -> Underlay) -> Result<(), Failure> {
+fn run(args: Args, line: &[OsString], underlay: fn() -> Underlay) -> Result<(), Failure> {
     // Clients also handle secrets and keys, but only the daemon fails if hardening doesn't work.
     let hardened = waxseal_mount::harden::harden_process();
+    if let Command::Service(service::Command::Create(create)) = &args.command {
+        create.check_host_is_intended(line)?;
+    }
     match args.command {
         Command::Daemon(_) | Command::Demo(_) if args.context.is_some() => Err(Failure::usage(
             "--context can't be used with this command, because it starts its own daemon",

@@ -232,7 +232,7 @@ fn an_existing_stack_is_confined_with_the_commands_from_a_dry_run() -> Result<()
         node.cli.ok_with_input(&words("secret create pw"), b"x")?;
         let create = "service create --detach --no-resolve-image --replicas 0 --secret pw --name";
         run(&format!("{create} shop_web --image bb:1"))?;
-        run(&format!("{create} shop_tool true"))?;
+        run(&format!("{create} shop_tool -- true"))?;
 
         let dry_run = words("stack confine shop --dry-run --port 80");
         let report = node.cli.run(&dry_run)?;

@@ -552,7 +552,7 @@ fn a_name_without_its_stack_prefix_gets_a_suggestion() -> Result<()> {
         ensure!(response.expect(404)?.json()?["message"] == "secret db_password not found");
 
         ensure!(node.cli.ok_line("status")?.contains("service create"));
-        (node.cli).ok_line("service create --detach --replicas 0 --name shop_web true")?;
+        (node.cli).ok_line("service create --detach --replicas 0 --name shop_web -- true")?;
         ensure!(!node.cli.ok_line("status")?.contains("service create"));
         for command in ["inspect", "logs", "ps", "rm"] {
             let said = node.cli.fails(&["service", command, "web"])?;

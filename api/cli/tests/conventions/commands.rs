@@ -110,7 +110,7 @@ pub(crate) const COMMANDS: &[(&str, &[Kind])] = &[
     ("secret seal", &[NoResult]),
     ("secret seal-key", &[Chronological, Destroys("--rotate"), Destroys(REMOVE_SEALING_KEY)]),
     ("secret update", &[Reports, Previews, Waits("x2 passphrase", "/secrets/versions")]),
-    ("service create", &[Reports, Waits("true", "/create")]),
+    ("service create", &[Reports, Waits("/bin/true", "/create")]),
     ("service inspect", &[Reports]),
     ("service logs", &[NoResult]),
     ("service ls", &[Lists("")]),

@@ -425,7 +425,32 @@ fn a_service_without_an_image_says_where_and_as_whom_it_runs() {
             .ok()
             .err
     };
-    assert!(err("").contains("runs busybox directly on the host as user root"));
-    assert!(err("--user nobody").contains("as user nobody"));
+    assert!(err("--").contains("runs busybox directly on the host as user root"));
+    assert!(err("--user nobody --").contains("as user nobody"));
     assert_eq!(err("--image host"), "");
+}
+
+#[test]
+fn a_word_that_could_be_an_image_does_not_run_on_the_host() {
+    for (words, first) in [
+        ("--name x busybox", "busybox"),
+        ("busybox sh -c true", "busybox"),
+        ("busybox /bin/sh", "busybox"),
+        ("busybox --", "busybox"),
+        ("busybox -- busybox", "busybox"),
+        ("busybox --image busybox", "busybox"),
+        ("nginx:latest -- foo", "nginx:latest"),
+        ("--env A=-- example.test/app", "example.test/app"),
+        ("./app", "./app"),
+    ] {
+        let output = daemon(&format!("service create -d {words}")).run();
+        assert_eq!((output.code, &*output.out), (Some(2), ""), "{words}");
+        for form in [format!("`--image {first}`"), format!("`-- {first}`")] {
+            assert!(output.err.contains(&form), "{words}: {}", output.err);
+        }
+    }
+    for words in ["/bin/web --port 80", "-- web", "-- web -- a", "-- web --"] {
+        let output = daemon(&format!("service create -d {words}")).ok();
+        assert!(output.err.contains("directly on the host"), "{words}");
+    }
 }

@@ -42,9 +42,8 @@ impl Cli {
     /// Panics if the command or a flag doesn't exist.
     pub fn run_with_input(&self, words: &[&str], input: &[u8]) -> Result<Output> {
         let prefix = ["waxseal", "-H", &self.socket];
-        let parsed = PARSER
-            .lock()
-            .try_get_matches_from_mut(prefix.iter().chain(words));
+        let line = Vec::from_iter(prefix.iter().chain(words).map(std::ffi::OsString::from));
+        let parsed = PARSER.lock().try_get_matches_from_mut(&line);
         let parsed = match parsed {
             Ok(parsed) => parsed,
             Err(help) if !help.use_stderr() => {
@@ -58,7 +57,7 @@ impl Cli {
         };
         let (sender, exited) = mpsc::channel();
         let process = Process::spawn(self.host, input, None, move || {
-            let code = waxseal::run_parsed(parsed);
+            let code = waxseal::run_parsed(parsed, &line);
             // All simulated processes share the standard library's buffers, so leave them empty.
             let _ = io::stdout().flush();
             let _ = io::copy(&mut io::stdin(), &mut io::sink());

@@ -1,11 +1,14 @@
 //! `waxseal service create`.
 
+use std::ffi::OsString;
+
 use serde_json::{Value, json};
 use waxseal_api_types::docker::{
     GlobalService, NetworkAttachmentConfig, ReplicatedJob, ReplicatedService, ServiceMode,
     ServiceSpec,
 };
 use waxseal_client::{Client, segment};
+use waxseal_cluster::shell_word;
 
 use super::{
     HOST_IMAGE, WaitArgs,
@@ -80,7 +83,7 @@ pub(crate) struct Args {
     task: TaskFlags,
     #[command(flatten)]
     wait: WaitArgs,
-    /// Command and its arguments
+    /// Command and its arguments; without --image, it must follow -- or start with /
     // Flags before the command's first word are parsed as `waxseal` flags, so that a misspelled
     // flag isn't run as a command.
     #[arg(trailing_var_arg = true, value_name = "COMMAND")]
@@ -88,6 +91,29 @@ pub(crate) struct Args {
 }
 
 impl Args {
+    /// Rejects a command that would run on the host, although `docker service create` would read
+    /// its first word as an image. `line` is the whole command line, because the parser drops `--`.
+    pub(crate) fn check_host_is_intended(&self, line: &[OsString]) -> Result<(), Failure> {
+        let (None, Some(first)) = (&self.image, self.command.first()) else {
+            return Ok(());
+        };
+        // The command is always the end of the line.
+        let before = line.iter().rev().nth(self.command.len());
+        if first.starts_with('/') || before.is_some_and(|word| word == "--") {
+            return Ok(());
+        }
+        let word = shell_word(first);
+        let hint = if first == HOST_IMAGE {
+            format!("to run the command directly on the host, replace {word} with `--image {word}`")
+        } else {
+            format!(
+                "to run a container, write `--image {word}`; to run a program directly on the \
+                 host, write `-- {word}`"
+            )
+        };
+        Err(Failure::usage(format!("{word} could be an image or a program on the host")).hint(hint))
+    }
+
     fn image(&self) -> &str {
         self.image.as_deref().unwrap_or(HOST_IMAGE)
     }
@@ -112,7 +138,6 @@ impl Args {
 pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
     let credentials = args.registry.credentials(args.image()).await?;
     let mut spec = spec(client, &args).await?;
-    // In `docker service create`, this word would be an image.
     if let (None, Some(program)) = (&args.image, args.command.first()) {
         let user = args.task.user.as_deref().filter(|user| !user.is_empty());
         note(shown(&format!(

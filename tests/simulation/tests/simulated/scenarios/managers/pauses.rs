@@ -24,7 +24,8 @@ fn a_pause_of_the_only_manager_is_no_silence_of_its_nodes() -> Result<()> {
         let worker = Node::start("worker")?;
         worker.join(&manager.worker_token()?, &manager.remote())?;
         let id = node_id(&worker.engine)?;
-        let create = "service create --detach --name s --constraint node.role==worker sleep 10000";
+        let create =
+            "service create --detach --name s --constraint node.role==worker -- sleep 10000";
         manager.cli.ok_line(create)?;
         let running = || -> Result<Value> {
             let tasks = manager.engine.get("/tasks")?;
