@@ -75,6 +75,14 @@ pub struct RestrictedSocket {
     pub group: Option<String>,
 }
 
+impl DaemonConfig {
+    /// Returns the paths of the main and restricted sockets.
+    pub(crate) fn socket_paths(&self) -> Vec<PathBuf> {
+        let restricted = self.sockets.iter().map(|socket| &socket.path);
+        self.hosts.iter().chain(restricted).cloned().collect()
+    }
+}
+
 /// Lets several daemons in one test process behave as if each had its own host.
 pub trait HostOverride: Debug + Send + Sync {
     /// Returns the executor to use for native tasks.

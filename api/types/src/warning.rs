@@ -278,6 +278,8 @@ pub enum WarningCode {
     /// A disk that the daemon or its engine writes to is running out of space or inodes. A
     /// relocated `/var/lib/containerd` isn't checked.
     DiskFilling,
+    /// Other users have access to the data directory, and the daemon couldn't close it.
+    DataDirectoryOpen,
     /// No client has received the current unlock key, so you might not have a copy.
     UnlockKeyUndelivered,
     /// A node has reached an inotify limit, so it can't tell whether tasks read their files.
@@ -483,6 +485,7 @@ mod tests {
             "key_rotation_unfinished",
         ),
         (WarningCode::DiskFilling, "disk_filling"),
+        (WarningCode::DataDirectoryOpen, "data_directory_open"),
         (WarningCode::UnlockKeyUndelivered, "unlock_key_undelivered"),
         (WarningCode::ReadDetectionOff, "read_detection_off"),
         (WarningCode::IdentityUnread, "identity_unread"),

@@ -3,6 +3,7 @@
 mod alerts;
 mod cli;
 pub(crate) mod monitoring;
+mod permissions;
 mod process;
 mod refusals;
 mod wire;

@@ -8,9 +8,12 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use parking_lot::Mutex;
 use rustix::fs::{FlockOperation, flock};
 use time::OffsetDateTime;
 use waxseal_raft_store::{Disk, OsDisk};
+
+use super::permissions;
 
 /// A data root, locked for this process.
 #[derive(Debug)]
@@ -18,6 +21,8 @@ pub struct DataRoot {
     path: PathBuf,
     /// The lock is held for as long as this file is open.
     _lock: File,
+    /// The paths that couldn't be closed to other users.
+    left_open: Mutex<Vec<PathBuf>>,
 }
 
 /// Errors from opening a data root.
@@ -64,7 +69,7 @@ const MEMBER: &str = "swarm.member";
 const MANAGER: &[u8] = b"manager\n";
 
 /// Name prefix for a state directory kept after leaving. A Unix timestamp follows it.
-const ASIDE: &str = "swarm.left-";
+pub(super) const ASIDE: &str = "swarm.left-";
 
 /// Paths that exist in a Docker Engine's data root but never in Waxseal's.
 const ENGINE_MARKS: [&str; 5] = [
@@ -111,9 +116,23 @@ impl DataRoot {
         let root = DataRoot {
             path: path.to_owned(),
             _lock: lock,
+            left_open: Mutex::default(),
         };
         make_dir(&root.swarm()).map_err(io(&root.swarm()))?;
         Ok(root)
+    }
+
+    /// Removes other users' access to the daemon's files, but not to `sockets`. A failure doesn't
+    /// stop the daemon, because an outage wouldn't protect the files. See [`Self::exposed_path`].
+    pub(crate) fn close_to_others(&self, sockets: &[PathBuf]) {
+        let left_open = permissions::close_data_root(&self.path, sockets);
+        *self.left_open.lock() = left_open;
+    }
+
+    /// Returns a path that couldn't be closed, and that other users can still access.
+    pub(crate) fn exposed_path(&self) -> Option<PathBuf> {
+        let mut left_open = self.left_open.lock().clone().into_iter();
+        left_open.find(|path| permissions::is_exposed(path))
     }
 
     /// Returns the path of the data root.

@@ -5,3 +5,4 @@ pub(crate) mod engine_record;
 pub(crate) mod issuer_rules;
 pub(crate) mod keys;
 pub(crate) mod node_file;
+mod permissions;

@@ -88,6 +88,7 @@ async fn serve(
 ) -> Result<(), RunError> {
     // 1. Acquire the resources that are exclusive to this process.
     let root = DataRoot::open(&config.data_root)?;
+    root.close_to_others(&config.socket_paths());
     let io = |path: &std::path::Path| {
         let path = path.to_owned();
         move |source| RunError::Io { path, source }

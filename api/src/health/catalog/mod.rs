@@ -251,6 +251,10 @@ pub(super) fn entry(code: Code) -> Entry {
              with sysctl -w; the daemon tries again every few seconds"),
         Code::LeftoverState => (Warning, Host, "",
             "Files from an earlier cluster remain", "remove the files"),
+        Code::DataDirectoryOpen => (Warning, Host, "",
+            "Other users have access to a data directory",
+            "make the daemon's user the owner of that path, and set its mode to 700; if its file \
+             system ignores modes, use mount options, or move the data directory"),
         Code::StateAppearedLate => (Critical, Host, "",
             "The daemon hasn't loaded its state", "restart that node's daemon"),
         Code::EngineUnavailable => (Critical, Host, "", "Docker Engine is unavailable",

@@ -39,6 +39,9 @@ impl Daemon {
     pub(crate) async fn resume_failed(self: &Arc<Daemon>) {
         let mut control = self.control.lock().await;
         if matches!(*control, Control::Error) {
+            // A disk with the node's state may have been mounted since the daemon started.
+            let sockets = self.context.config.socket_paths();
+            self.context.storage.root.close_to_others(&sockets);
             self.start_from_data_root(&mut control).await;
         }
     }

@@ -242,6 +242,12 @@ impl Daemon {
             disk_space::warning(&*config.disk, &config.exec_root, LOW_EXEC_SPACE_BYTES),
             (self.disk_checks).warning(&config.disk, &config.data_root, engine_root),
         ]));
+        warnings.extend(self.context.storage.root.exposed_path().map(|path| {
+            WarningCode::DataDirectoryOpen.warning(format!(
+                "other users have access to {}, and the daemon can't change its permissions",
+                path.display()
+            ))
+        }));
         let metrics_error = self.context.metrics_error.lock().clone();
         warnings.extend(coded(WarningCode::MetricsOff, metrics_error));
         let failing = methods.iter().flat_map(|method| &method.problem);
