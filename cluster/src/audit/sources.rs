@@ -22,7 +22,9 @@ impl Entries {
             state.retained_for_secret(secret).is_some()
                 || state.retained_certificate(secret).is_some()
         };
-        if secret.is_some_and(is_retained) {
+        if secret.is_some_and(|secret| state.supersedes_retained(secret)) {
+            fields.text("retained_value", "superseded");
+        } else if secret.is_some_and(is_retained) {
             fields.text("retained_value", "reused");
         }
     }

@@ -7,7 +7,9 @@ use zeroize::Zeroizing;
 use crate::{
     State,
     objects::{GeneratedValue, Secret, generated_value::Format},
+    secret_name,
     state::sources::Retained,
+    versions::stack_of,
 };
 
 /// How long the value of a removed generated secret is kept. `docker stack rm` removes secrets but
@@ -122,6 +124,15 @@ impl State {
     pub(crate) fn retained(&self, name: &str) -> Option<&Retained> {
         self.retained_under(Kind::Secret, name)
             .find(|retained| !retained.is_overridden())
+    }
+
+    /// Returns true if a new secret gets a new value although a generated one is retained under its
+    /// name. Outside a stack, removing and creating a secret is the usual way to replace its value.
+    pub(crate) fn supersedes_retained(&self, secret: &Secret) -> bool {
+        self.enforces_versions()
+            && secret.uses_generate()
+            && stack_of(secret.spec().annotations.as_ref()).is_none_or(String::is_empty)
+            && self.retained_generated(secret_name(secret)).is_some()
     }
 
     pub(crate) fn retained_generated(&self, name: &str) -> Option<&Retained> {

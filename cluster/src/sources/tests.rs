@@ -313,7 +313,8 @@ fn removing_and_recreating_a_generated_secret_does_not_drop_its_policy() {
         create("t", "shop_DB", b"second", Some(generated())),
     )
     .unwrap();
-    assert_eq!(*state.secret_payload("t").unwrap(), b"first");
+    let first = state.version_data(PayloadId::secret("t"), 1);
+    assert_eq!(*first.unwrap(), b"first");
     assert_eq!(state.use_policy(PayloadId::secret("t")), Some(&policy));
 }
 
@@ -732,5 +733,56 @@ fn an_upgrade_protects_values_that_were_generated_before_a_change_of_supplier() 
             is_retained,
             "{file}"
         );
+    }
+}
+
+#[test]
+fn a_generated_secret_outside_a_stack_gets_a_new_value_and_can_roll_back() {
+    let mut state = cluster();
+    let value = |state: &State| state.secret_payload("s").unwrap().to_vec();
+    let recreate = |state: &mut State, data: &[u8]| {
+        run(state, remove("s")).unwrap();
+        *state = reloaded(state);
+        let created = run(state, create("s", "pw", data, Some(generated()))).unwrap();
+        assert_matches!(created.changes[0], crate::Change::Secret { old: None, .. });
+        assert_eq!(value(state), data);
+        assert_eq!(state.secret("s").unwrap().generated_in, created.version);
+    };
+    let roll_back = |state: &mut State, version| {
+        let op = versions("s", Change::Rollback(version));
+        run(state, Op::ChangeVersions(op)).unwrap();
+        value(state)
+    };
+    run(&mut state, create("s", "pw", b"first", Some(generated()))).unwrap();
+    for data in [b"second", b"third!"] {
+        recreate(&mut state, data);
+        assert_eq!(roll_back(&mut state, 0), b"first");
+    }
+    // The history's limit doesn't make an old value current or erase the first one.
+    (0..150).for_each(|round| recreate(&mut state, &[round]));
+    assert_eq!(state.secret("s").unwrap().history().versions.len(), 100);
+    assert_eq!(roll_back(&mut state, 0), [148]);
+    assert_eq!(roll_back(&mut state, 1), b"first");
+}
+
+#[test]
+fn a_stack_and_an_earlier_level_reuse_a_generated_value() {
+    for (level, stack) in [(18, ""), (19, "blog")] {
+        let mut state = cluster();
+        state.set_cluster(Cluster {
+            feature_level: level,
+            ..Cluster::clone(state.cluster().unwrap())
+        });
+        for data in [b"old", b"new"] {
+            let mut secret = secret("s", "blog_pw", data);
+            secret.origin = Some(Box::new(generated()));
+            let annotations = secret.spec.as_mut().unwrap().annotations.as_mut().unwrap();
+            annotations.labels = [(crate::versions::STACK_LABEL.into(), stack.into())].into();
+            let secret = Some(secret);
+            let create = crate::objects::CreateSecret { secret };
+            run(&mut state, Op::CreateSecret(create)).unwrap();
+            assert_eq!(**state.secret_payload("s").unwrap(), *b"old");
+            run(&mut state, remove("s")).unwrap();
+        }
     }
 }

@@ -213,7 +213,8 @@ pub(super) fn entry(code: Code) -> Entry {
             "to add nodes after it expires, run waxseal join-token create"),
         Code::RetainedValueExpiring => (Notice, Admin, "secret ls",
             "A retained value will be erased",
-            "to keep the value, deploy its stack, or create the secret again if it was generated"),
+            "to keep the value, deploy its stack; if it was generated outside a stack, create the \
+             secret again and run waxseal secret rollback"),
         Code::AutolockOff => (Notice, Admin, "swarm update --autolock true", "Autolock is off",
             "run waxseal swarm update --autolock true, and store the unlock key"),
         Code::TooFewManagers => (Critical, Admin, "swarm join-token manager",

@@ -119,6 +119,7 @@ impl State {
         author: String,
         stamp: &Stamp,
     ) -> Vec<Change> {
+        let mut supersedes = self.supersedes_retained(&secret);
         let key = self.retained_for_secret(&secret).map(Retained::key);
         let retained = key.and_then(|key| self.sources.retained.remove(&key));
         let is_overridden = retained.as_ref().is_some_and(Retained::is_overridden);
@@ -154,7 +155,7 @@ impl State {
                     created_by: author.clone(),
                     ..VersionRecord::default()
                 });
-                (retained_data, secret.generated_in) = (None, stamp.version);
+                (retained_data, secret.generated_in, supersedes) = (None, stamp.version, false);
             }
             for (number, data) in retained.earlier {
                 self.earlier_versions.insert(&secret.id, number, data);
@@ -166,6 +167,10 @@ impl State {
         let id = secret.id.clone();
         let current = retained_data.as_deref().map_or(data, Vec::as_slice);
         let created = self.set_secret(secret, Some(current));
+        if supersedes {
+            let added = self.supersede(PayloadId::secret(&id), data, &author, stamp);
+            return as_one_creation(created, added);
+        }
         if !is_supplied {
             return vec![created];
         }
@@ -460,6 +465,14 @@ impl State {
             name => name.to_owned(),
         }
     }
+}
+
+/// Merges a new object's change with the version that the same command added to it.
+fn as_one_creation(created: Change, added: Option<Change>) -> Vec<Change> {
+    let erases = added.as_ref().is_some_and(Change::erases_versions);
+    let mut changes = Change::merged([created].into_iter().chain(added).collect());
+    changes.extend(erases.then_some(Change::Erasure));
+    changes
 }
 
 fn take_data(secret: &mut Secret) -> Wiped {

@@ -213,6 +213,10 @@ impl State {
             kind: Kind::Secret,
             is_template: false,
         };
+        if self.enforces_versions() && retained.stack.is_empty() {
+            // The next secret with this name lists the value with its original author and time.
+            retained.history = self.full_history(PayloadId::secret(id)).map(Box::new);
+        }
         if let Some(certificate) = certificate {
             let earlier = self.earlier_versions.get(id, certificate.version);
             (retained.data, retained.history) = (earlier.unwrap_or(&stored.data).clone(), None);

@@ -148,6 +148,23 @@ impl State {
         self.store_step(step, digest_key, stamp)
     }
 
+    /// Gives a new object a version that follows its retained ones. No service uses the object yet,
+    /// so there is nothing to roll out.
+    pub(super) fn supersede(
+        &mut self,
+        object: PayloadId<'_>,
+        data: &[u8],
+        author: &str,
+        stamp: &Stamp,
+    ) -> Option<Change> {
+        // This can't fail, because the data is valid and no task holds any of the versions.
+        let mut step = self.empty_step(object.kind, object.id.to_owned()).ok()?;
+        step.rollout = Rollout::Immediate;
+        (self.add_version(&mut step, Wiped::new(data.to_vec()), false, author, stamp)).ok()?;
+        // A digest's key only has to be unique. The ID is random.
+        self.store_step(step, object.id.as_bytes(), stamp)
+    }
+
     /// Returns a step that changes nothing.
     fn empty_step(&self, kind: Kind, object_id: String) -> Result<Step, Refusal> {
         let history = self.full_history(PayloadId::new(kind, &object_id));

@@ -315,7 +315,8 @@ fn a_certificate_never_displaces_a_generated_value() {
         create("h", "shop_pem", b"other", Some(generated())),
     )
     .unwrap();
-    assert_eq!(contents(&state, "h").0, "random");
+    let first = state.version_data(crate::PayloadId::secret("h"), 1);
+    assert_eq!(*first.unwrap(), b"random");
 }
 
 #[test]

@@ -394,7 +394,7 @@ async fn create(client: &Client, value: &UnsavedValue, data: &Base64) -> Result<
         },
     )
     .await?;
-    // Pruning erases the new secret's initial value, which is still needed if it was retained.
+    // Pruning erases the new secret's earlier values, which are still needed if they were retained.
     if value.has_retained_values {
         return Ok(());
     }

@@ -146,9 +146,11 @@ pub(crate) struct CreateSecretArgs {
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 When you remove a generated secret, its versions are retained for 30 days, because a volume may
-still need one of them. A new generated secret with the same name gets them back. Certificates from
-an ACME source are retained too. So is a stack's secret whose value isn't the one in its file or
-source, and the stack's next deploy continues with it.")]
+still need one of them. A stack's next deploy reuses the value. Outside a stack, a new generated
+secret with the same name gets a new value, and `waxseal secret rollback` restores the retained one.
+
+Certificates from an ACME source are retained too. So is a stack's secret whose value isn't the one
+in its file or source, and the stack's next deploy continues with it.")]
 pub(crate) struct RemoveSecretsArgs {
     #[command(flatten)]
     common: RemoveArgs,
