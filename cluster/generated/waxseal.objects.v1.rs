@@ -4144,6 +4144,23 @@ pub struct AuditLog {
         u64,
         ::prost::alloc::vec::Vec<u8>,
     >,
+    /// When the newest segments began, in seconds since the Unix epoch. Segments that began below
+    /// feature level 19 have no entry.
+    #[prost(int64, repeated, tag = "450")]
+    pub segment_times: ::prost::alloc::vec::Vec<i64>,
+    /// Requires feature level 19.
+    #[prost(message, optional, tag = "451")]
+    pub recent_deliveries: ::core::option::Option<RecentDeliveries>,
+}
+/// The deliveries that have a recent record, and that aren't recorded again.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct RecentDeliveries {
+    /// When the first of them was recorded, in seconds since the Unix epoch.
+    #[prost(int64, tag = "1")]
+    pub since: i64,
+    /// The last recorded version, by a digest of the action, secret, service, replica, and node.
+    #[prost(btree_map = "fixed64, uint64", tag = "2")]
+    pub versions: ::prost::alloc::collections::BTreeMap<u64, u64>,
 }
 /// How much of its allowance of delivery records a stack has used. Times are in microseconds since
 /// the Unix epoch.

@@ -5,6 +5,7 @@
 //! and the other modules hold the rules. A node observes its own host and passes the results in as warnings.
 
 mod absent;
+mod audit;
 mod catalog;
 mod certificates;
 mod cluster;
@@ -114,6 +115,7 @@ pub(crate) fn diagnose(inputs: &Inputs, state: Option<&State>) -> Findings {
         certificates::check(inputs, state, &mut all);
         identities::check(inputs, state, &mut all);
         expirations::check(inputs, state, &mut all);
+        all.extend(audit::short_history(inputs, state));
         if inputs.request.production {
             production::check(inputs, state, &mut all);
         }

@@ -489,3 +489,33 @@ async fn a_failed_refresh_is_rated_by_what_the_tasks_stand_to_lose() {
         }
     }
 }
+
+#[tokio::test]
+async fn a_full_audit_log_is_reported_while_it_covers_fewer_than_30_days() {
+    use waxseal_cluster::objects::{Actor, StartAudit, command::Op};
+
+    use crate::cluster::Store;
+
+    let world = World::new().await;
+    let start = StartAudit {
+        segment_bytes: 1024,
+        max_segments: 3,
+        ..waxseal_cluster::audit::start_command("c", getrandom::fill).unwrap()
+    };
+    let started = (world.cluster).propose(Actor::default(), Op::StartAudit(start));
+    started.await.unwrap();
+    assert!(world.find(Code::AuditLogShort).is_none());
+    let client = Client::of(&world.cluster);
+    for number in 0..30 {
+        let secret = json!({"Name": format!("s{number}"), "Data": "eA=="});
+        client.post("/secrets/create", &secret).await;
+    }
+    for (days, is_reported) in [(0, true), (29, true), (2, false)] {
+        world.cluster.edit(|snapshot| {
+            let times = &mut snapshot.audit_log.as_mut().unwrap().segment_times;
+            times.iter_mut().for_each(|time| *time -= days * 86_400);
+        });
+        let severity = world.find(Code::AuditLogShort).map(|found| found.severity);
+        assert_eq!(severity, is_reported.then_some(Severity::Warning));
+    }
+}

@@ -102,6 +102,8 @@ pub enum WarningCode {
     IngressNetworkFull,
     /// This manager lacks audit records, and no other manager could supply them.
     AuditLogIncomplete,
+    /// The audit log has reached its size limit, so new records are pushing out recent history.
+    AuditLogShort,
     /// A demoted node is still a manager, because the remaining managers aren't ready.
     DemotionWaiting,
     /// A configured method for unattended unlock isn't working.
@@ -359,6 +361,7 @@ mod tests {
         (WarningCode::AddressNotRequested, "address_not_requested"),
         (WarningCode::IngressNetworkFull, "ingress_network_full"),
         (WarningCode::AuditLogIncomplete, "audit_log_incomplete"),
+        (WarningCode::AuditLogShort, "audit_log_short"),
         (WarningCode::DemotionWaiting, "demotion_waiting"),
         (WarningCode::UnlockMethodFailing, "unlock_method_failing"),
         (WarningCode::UnlockSharesInvalid, "unlock_shares_invalid"),

@@ -7,8 +7,13 @@
 use prost_types::Timestamp;
 
 use super::{
-    Run, deliveries::receiving_stack, details, fields, identities::describe_authority,
-    line::Fields, sources::describe_origin,
+    Run,
+    deliveries::receiving_stack,
+    details, fields,
+    identities::describe_authority,
+    line::Fields,
+    log::{NewRecord, Occasion},
+    sources::describe_origin,
 };
 use crate::{
     Change, PayloadId, State,
@@ -19,7 +24,10 @@ use crate::{
         CreateUser, IssuanceState, NodeRole, RevokeCertificates, Service, StackGrant,
         VersionHistory, command::Op, give_back::Step, names, version_change::Change as Wanted,
     },
-    state::feature_level::{AUDIT_DETAILS_LEVEL, RELEASE_0_5_LEVEL},
+    state::{
+        audit::repeats::Delivery,
+        feature_level::{AUDIT_DETAILS_LEVEL, RELEASE_0_5_LEVEL},
+    },
     trust::unlock_key,
 };
 
@@ -43,6 +51,8 @@ struct Entry {
     marks_unchanged: bool,
     /// The confined stack whose allowance the record counts toward.
     stack: Option<String>,
+    /// Set if the record is left out when it repeats a recent one.
+    delivery: Option<Delivery>,
 }
 
 /// The kinds of objects that a record can name.
@@ -151,9 +161,17 @@ impl Entries {
                 entry.stack = receiving_stack(state, change).map(str::to_owned);
             }
         }
-        let records = self.list.iter().map(|it| (&it.fields, it.stack.as_deref()));
+        let records = self.list.iter().map(|entry| NewRecord {
+            fields: &entry.fields,
+            stack: entry.stack.as_deref(),
+            delivery: entry.delivery,
+        });
+        let occasion = Occasion {
+            time,
+            dates_segments: state.enforces_versions(),
+        };
         let log = state.audit.as_mut();
-        log.map_or_else(Vec::new, |log| log.append_all(time, records))
+        log.map_or_else(Vec::new, |log| log.append_all(occasion, records))
     }
 
     /// The match has no wildcard, so that every new command needs a decision.
@@ -275,6 +293,7 @@ impl Entries {
             changed: None,
             marks_unchanged: false,
             stack: None,
+            delivery: None,
         })
     }
 
@@ -309,6 +328,19 @@ impl Entries {
         id: &str,
     ) -> &mut Fields {
         &mut self.push_about(state, action, object, id).fields
+    }
+
+    /// Adds a record about a secret, unless the log has just recorded the same delivery.
+    pub(super) fn unless_repeated(
+        &mut self,
+        state: &State,
+        action: &str,
+        secret_id: &str,
+        delivery: Delivery,
+    ) -> &mut Fields {
+        let entry = self.push_about(state, action, Object::Secret, secret_id);
+        entry.delivery = state.enforces_versions().then_some(delivery);
+        &mut entry.fields
     }
 
     /// Adds a record that names an object and lists what the command changed in it.

@@ -1,6 +1,7 @@
 //! Records which task on which node gets which version of a secret.
 //!
 //! The dispatcher sends only committed state, so a grant is recorded before the data is sent.
+//! A task that only takes over its predecessor's versions on the same node usually adds no records.
 
 use std::collections::BTreeSet;
 
@@ -13,7 +14,9 @@ use crate::{
     access::Owned,
     current_version, held_version, is_final,
     objects::{Secret, Task, TaskState},
-    observed_state, secret_ids, wanted_version,
+    observed_state, secret_ids,
+    state::audit::repeats::Delivery,
+    wanted_version,
 };
 
 impl Entries {
@@ -46,20 +49,19 @@ impl Entries {
         let version = wanted_version(new, secret_id);
         let sent = old.filter(|old| is_sent(old) && old.node_id == new.node_id);
         if sent.is_none_or(|old| wanted_version(old, secret_id) != version) {
-            let fields = self.add_delivery(state, "secret.grant", secret_id, version, &new.node_id);
+            let fields = self.add_delivery(state, "secret.grant", secret_id, version, new);
             add_task(fields, new);
         }
         let current = state.current_version(PayloadId::secret(secret_id));
         if sent.is_none() && current != version {
-            self.add_delivery(state, "secret.send", secret_id, current, &new.node_id);
+            self.add_delivery(state, "secret.send", secret_id, current, new);
         }
     }
 
     fn add_confirmation(&mut self, state: &State, old: &Task, new: &Task, secret_id: &str) {
         let version = held_version(new, secret_id);
         if has_started(new) && (!has_started(old) || held_version(old, secret_id) != version) {
-            let node_id = &new.node_id;
-            let fields = self.add_delivery(state, "secret.confirm", secret_id, version, node_id);
+            let fields = self.add_delivery(state, "secret.confirm", secret_id, version, new);
             add_task(fields, new);
         }
     }
@@ -75,7 +77,8 @@ impl Entries {
             .filter(|task| is_sent(task))
             .map(|task| task.node_id.as_str());
         for node_id in nodes.collect::<BTreeSet<_>>() {
-            self.add_delivery(state, "secret.send", &new.id, version, node_id);
+            let fields = self.about(state, "secret.send", Object::Secret, &new.id);
+            Object::Node.name(state, node_id, fields.number("version", version));
         }
     }
 
@@ -85,10 +88,11 @@ impl Entries {
         action: &str,
         secret_id: &str,
         version: u64,
-        node_id: &str,
+        task: &Task,
     ) -> &mut Fields {
-        let fields = self.about(state, action, Object::Secret, secret_id);
-        Object::Node.name(state, node_id, fields.number("version", version))
+        let delivery = Delivery::new(action, secret_id, task, version);
+        let fields = self.unless_repeated(state, action, secret_id, delivery);
+        Object::Node.name(state, &task.node_id, fields.number("version", version))
     }
 }
 

@@ -14,6 +14,7 @@ use crate::{
         Actor, StartAudit, actor::Who, api_client::Credential, command::Op, names,
         timestamps::micros,
     },
+    state::audit::repeats::{Delivery, Repeats},
 };
 
 /// Number of segments to keep. Together they take 1 GiB and hold about three million records.
@@ -22,6 +23,23 @@ pub const MAX_SEGMENTS: u32 = 128;
 const MAX_EARLIER_KEYS: usize = 4096;
 /// Replaces the incarnation of an origin that must not sign anymore.
 const RETIRED: u64 = u64::MAX;
+
+/// A record that a command wants to add.
+pub(super) struct NewRecord<'a> {
+    pub(super) fields: &'a Fields,
+    /// The confined stack whose allowance the record counts toward.
+    pub(super) stack: Option<&'a str>,
+    /// Set if the record is left out when it repeats a recent one.
+    pub(super) delivery: Option<Delivery>,
+}
+
+/// The command that is adding records.
+#[derive(Clone, Copy)]
+pub(super) struct Occasion<'a> {
+    pub(super) time: &'a Timestamp,
+    /// True from feature level 19.
+    pub(super) dates_segments: bool,
+}
 
 impl Log {
     /// Returns the name that identifies this log in checkpoints.
@@ -38,6 +56,13 @@ impl Log {
     pub fn retained(&self) -> std::ops::Range<u64> {
         let size = self.tree.size();
         self.segments.front().copied().unwrap_or(size)..size
+    }
+
+    /// Returns the time of the oldest record, in seconds since the Unix epoch, if the log is full.
+    /// Returns `None` if that record's segment began below feature level 19.
+    pub fn full_since(&self) -> Option<i64> {
+        let is_full = self.segment_times.len() >= self.max_segments as usize;
+        self.segment_times.front().copied().filter(|_| is_full)
     }
 
     /// Returns the start of a file that would hold the next record.
@@ -66,6 +91,8 @@ impl Log {
     /// Marks all records as deleted, because a backup doesn't contain them.
     pub(crate) fn forget_records(&mut self) {
         self.segments.clear();
+        self.segment_times.clear();
+        self.repeats = Repeats::default();
     }
 
     /// Makes the log wait for a new origin, although the cluster's incarnation is the same.
@@ -82,33 +109,41 @@ impl Log {
         }
     }
 
-    /// Adds a command's records. Those that name a stack count toward its allowance.
+    /// Adds a command's records, except for repeats and those that exceed a stack's allowance.
     pub(super) fn append_all<'a>(
         &mut self,
-        time: &Timestamp,
-        records: impl Iterator<Item = (&'a Fields, Option<&'a str>)>,
+        occasion: Occasion<'_>,
+        records: impl Iterator<Item = NewRecord<'a>>,
     ) -> Vec<Run> {
-        let (mut runs, now) = (Vec::new(), micros(time));
-        for (record, stack) in records {
-            let count = 1 + record.extra_records() as u64;
-            if stack.is_none_or(|stack| self.allowances.take(stack, count, now)) {
-                self.append(time, record, &mut runs);
+        let (mut runs, now, seconds) = (Vec::new(), micros(occasion.time), occasion.time.seconds);
+        for record in records {
+            if (record.delivery).is_some_and(|delivery| self.repeats.contains(delivery, seconds)) {
+                continue;
+            }
+            let count = 1 + record.fields.extra_records() as u64;
+            if (record.stack).is_none_or(|stack| self.allowances.take(stack, count, now)) {
+                self.append(occasion, record.fields, &mut runs);
+                if let Some(delivery) = record.delivery {
+                    self.repeats.insert(delivery, seconds);
+                }
             }
         }
         for (stack, count) in self.allowances.take_reports(now) {
             let mut record = own_record("secret.overflow");
             record.text("stack", &stack).number("count", count);
-            self.append(time, &record, &mut runs);
+            self.append(occasion, &record, &mut runs);
         }
         runs
     }
 
     /// Adds a record, and deletes the oldest segment if there are too many.
-    fn append(&mut self, time: &Timestamp, record: &Fields, runs: &mut Vec<Run>) {
+    fn append(&mut self, occasion: Occasion<'_>, record: &Fields, runs: &mut Vec<Run>) {
         let mut line = Fields(String::with_capacity(record.0.len() + 64));
         // Writing to a string can't fail.
         let _ = write!(line.0, "{{\"seq\":{}", self.tree.size());
-        line.time("time", Some(time)).0.extend([&record.0, "}"]);
+        line.time("time", Some(occasion.time))
+            .0
+            .extend([&record.0, "}"]);
         let mut line = line.0;
         // In the worst case, each record is sealed separately.
         let bytes = (line.len() + 1 + CHUNK_OVERHEAD) as u64;
@@ -116,6 +151,7 @@ impl Log {
         let begins_segment = is_full || self.segments.is_empty();
         if begins_segment {
             self.segments.push_back(self.tree.size());
+            (self.segment_times).extend(occasion.dates_segments.then_some(occasion.time.seconds));
             self.last_segment_bytes = 0;
         }
         // A new key begins a file but not a segment, so rotations don't push out old records.
@@ -136,16 +172,19 @@ impl Log {
             }),
         }
         if self.segments.len() > self.max_segments as usize {
-            self.delete_oldest(time, runs);
+            self.delete_oldest(occasion, runs);
         }
     }
 
-    fn delete_oldest(&mut self, time: &Timestamp, runs: &mut Vec<Run>) {
+    fn delete_oldest(&mut self, occasion: Occasion<'_>, runs: &mut Vec<Run>) {
         let first = self.segments.pop_front().unwrap_or_default();
+        if self.segment_times.len() > self.segments.len() {
+            self.segment_times.pop_front();
+        }
         let mut record = own_record("audit.delete");
         record.number("first", first);
         record.number("count", self.retained().start - first);
-        self.append(time, &record, runs);
+        self.append(occasion, &record, runs);
     }
 }
 
@@ -216,6 +255,7 @@ impl State {
             }
             (log.tree, log.segments) = (old.tree, old.segments);
             log.last_segment_bytes = old.last_segment_bytes;
+            log.segment_times = old.segment_times;
         }
         self.audit = Some(log);
         Ok(())

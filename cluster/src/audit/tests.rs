@@ -312,6 +312,65 @@ fn every_version_is_granted_before_it_is_confirmed() {
     assert!(recorded.run(ended).is_empty());
 }
 
+/// Starts a task of `svc1`, lets it fail, and returns the number of records.
+fn crash(state: &mut State, now: i64, slot: u64, node_id: &str) -> u64 {
+    let id = format!("t{}", state.version());
+    let task = crate::objects::Task {
+        slot,
+        ..task_of(state, "svc1", &id, node_id)
+    };
+    let ops = [
+        change_tasks([task_change::Change::Create(task)]),
+        report(node_id, &id, TaskState::Running),
+        report(node_id, &id, TaskState::Failed),
+    ];
+    let runs = ops.map(|op| state.apply(command(now, op)).unwrap().audit);
+    runs.iter().flatten().map(|run| run.count).sum()
+}
+
+#[test]
+fn a_crash_loop_is_recorded_once_a_day_for_each_replica_and_node() {
+    let mut state = Recorded::start(with_running_service(), settings(1)).state;
+    run(&mut state, create_worker("w2")).unwrap();
+    for day in [1000, 1000 + 86_400] {
+        for (now, expected) in [(day, 2), (day + 5, 0), (day + 86_399, 0)] {
+            // Slot 0 stands for a global service.
+            for (slot, node_id) in [(1, "w1"), (2, "w1"), (1, "w2"), (0, "w1"), (0, "w2")] {
+                let mut restored = State::restore(state.snapshot(), Arc::new(FlippingCipher));
+                let restored = restored.as_mut().unwrap();
+                assert_eq!(crash(&mut state, now, slot, node_id), expected);
+                assert_eq!(crash(restored, now, slot, node_id), expected);
+                assert_eq!(state.snapshot(), restored.snapshot());
+            }
+        }
+    }
+}
+
+#[test]
+fn a_crash_loop_is_recorded_again_whenever_its_version_changes() {
+    let mut state = Recorded::start(with_running_service(), settings(1)).state;
+    assert_eq!(crash(&mut state, 1000, 1, "w1"), 2);
+    let update = version_change::Change::Data(b"new".into());
+    for change in [update, version_change::Change::Rollback(1)] {
+        run(&mut state, change_version(change)).unwrap();
+        assert_eq!(crash(&mut state, 1000, 1, "w1"), 2);
+        assert_eq!(crash(&mut state, 1000, 1, "w1"), 0);
+    }
+}
+
+#[test]
+fn level_18_records_every_delivery_and_stores_nothing_new() {
+    let mut state = with_running_service();
+    state.set_cluster(Cluster {
+        feature_level: 18,
+        ..Cluster::clone(state.cluster().unwrap())
+    });
+    let mut state = Recorded::start(state, settings(1)).state;
+    assert_eq!([(); 2].map(|()| crash(&mut state, 1000, 1, "w1")), [2, 2]);
+    let log = state.snapshot().audit_log.clone().unwrap();
+    assert!(log.segment_times.is_empty() && log.recent_deliveries.is_none());
+}
+
 #[test]
 fn each_version_keeps_its_author() {
     let mut recorded = Recorded::start(bootstrapped(), settings(1));

@@ -325,6 +325,10 @@ pub(super) fn entry(code: Code) -> Entry {
              create --ingress)"),
         Code::AuditLogIncomplete => (Warning, Host, "manager ls", "A manager lacks audit records",
             "start the other managers, which may have the records"),
+        Code::AuditLogShort => (Warning, Admin, "audit ls",
+            "The audit log covers fewer than 30 days",
+            "run waxseal audit ls to see what is filling the log, and keep older records with \
+             waxseal audit export --follow"),
         Code::DemotionWaiting => (Warning, Admin, "manager ls", "A demotion is waiting",
             "bring back or repair the remaining managers, or cancel the demotion by promoting the \
              node"),

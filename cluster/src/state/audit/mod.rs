@@ -1,16 +1,18 @@
 //! The part of the audit log that is in the replicated state. [`crate::audit`] derives the records.
 
 pub(crate) mod allowance;
+pub(crate) mod repeats;
 pub(crate) mod tree;
 
 use std::{
     collections::{BTreeMap, VecDeque},
     fmt,
+    sync::Arc,
 };
 
 use zeroize::Zeroizing;
 
-use self::{allowance::Allowances, tree::Tree};
+use self::{allowance::Allowances, repeats::Repeats, tree::Tree};
 use crate::objects::{AuditLog, StartAudit};
 
 /// Size of a segment. A reader holds one segment in memory, and a peer sends one per call.
@@ -31,11 +33,14 @@ pub struct Log {
     pub(crate) tree: Tree,
     /// The sequence number of the first record in each retained segment.
     pub(crate) segments: VecDeque<u64>,
+    /// When the newest segments began, in seconds. Earlier feature levels didn't record this.
+    pub(crate) segment_times: VecDeque<i64>,
     /// An upper bound on the size of the last segment's records on disk.
     pub(crate) last_segment_bytes: u64,
     pub(crate) segment_bytes: u64,
     pub(crate) max_segments: u32,
     pub(crate) allowances: Allowances,
+    pub(crate) repeats: Repeats,
 }
 
 /// Consecutive records that one command added to one segment.
@@ -98,13 +103,15 @@ impl Log {
             last_segment_bytes: self.last_segment_bytes,
             deliveries: self.allowances.0.clone(),
             earlier_sealing_keys: earlier.map(|(end, key)| (*end, key.to_vec())).collect(),
+            segment_times: self.segment_times.iter().copied().collect(),
+            recent_deliveries: self.repeats.0.as_deref().cloned(),
         }
     }
 
     /// Returns `None` if the object is malformed.
     pub(crate) fn from_object(object: &AuditLog) -> Option<Log> {
         let starts = object.segments.iter().chain([&object.size]);
-        starts.is_sorted().then_some(())?;
+        (starts.is_sorted() && object.segment_times.len() <= object.segments.len()).then_some(())?;
         let mut log = Log::new(object.settings.as_ref()?, object.incarnation)?;
         for (end, key) in &object.earlier_sealing_keys {
             let key = Zeroizing::new(*key.as_array()?);
@@ -115,6 +122,8 @@ impl Log {
             segments: object.segments.iter().copied().collect(),
             last_segment_bytes: object.last_segment_bytes,
             allowances: Allowances(object.deliveries.clone()),
+            segment_times: object.segment_times.iter().copied().collect(),
+            repeats: Repeats(object.recent_deliveries.clone().map(Arc::new)),
             ..log
         })
     }
@@ -139,6 +148,8 @@ impl Log {
             segment_bytes: settings.segment_bytes,
             max_segments: settings.max_segments,
             allowances: Allowances::default(),
+            segment_times: VecDeque::new(),
+            repeats: Repeats::default(),
         })
     }
 }
