@@ -3028,6 +3028,10 @@ pub struct KeyLedger {
     /// The state version of the latest key replacement that a restore would undo.
     #[prost(uint64, tag = "5")]
     pub key_version: u64,
+    /// The state version at which a removal or revocation last replaced the manager join token.
+    /// Requires feature level 19.
+    #[prost(uint64, tag = "450")]
+    pub manager_token_version: u64,
 }
 /// The cluster continued from a state that may lack later changes, such as revocations.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -4854,6 +4858,10 @@ pub struct Command {
     /// The leader's clock when it proposed the command.
     #[prost(message, optional, tag = "3")]
     pub time: ::core::option::Option<::prost_types::Timestamp>,
+    /// Random bytes for the next manager join token, if the operation may replace that token. Ignored
+    /// below feature level 19.
+    #[prost(bytes = "vec", tag = "450")]
+    pub manager_token_secret: ::prost::alloc::vec::Vec<u8>,
     #[prost(
         oneof = "command::Op",
         tags = "10, 11, 12, 13, 14, 15, 16, 17, 20, 21, 22, 23, 24, 25, 30, 31, 32, 40, 41, 50, 51, 60, 61, 62, 63, 70, 80, 81, 82, 83, 90, 91, 92, 93, 94, 95, 96, 240, 97, 98, 99, 100, 101, 102, 103, 230, 231, 110, 111, 130, 220, 250, 251, 260, 261, 262, 263, 264, 265, 266, 270, 271, 272, 280, 281, 290, 291, 292, 300, 301, 302, 303, 304, 310, 320, 321, 322, 323, 340, 350, 351, 360, 361, 362, 370, 371, 380, 440"

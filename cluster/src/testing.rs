@@ -44,14 +44,16 @@ pub(crate) fn at(seconds: i64) -> Timestamp {
 
 pub(crate) fn command(seconds: i64, op: Op) -> Command {
     let who = Who::Component("test".into());
-    Command::new(
-        Actor {
-            who: Some(who),
-            client: None,
-        },
-        at(seconds),
-        op,
-    )
+    let actor = Actor {
+        who: Some(who),
+        client: None,
+    };
+    let mut command = Command::new(actor, at(seconds), op);
+    let Ok(()) = command.add_random_bytes(|bytes| {
+        bytes.fill(7);
+        Ok::<_, !>(())
+    });
+    command
 }
 
 /// Returns a state with a cluster and its first manager, at version 1.

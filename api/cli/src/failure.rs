@@ -245,7 +245,7 @@ fn with_reason(failure: Failure, reason: Option<ErrorReason>) -> Failure {
         )
         .hint("run `waxseal swarm leave --force` on this node, then join it again"),
         _ if failure.hint.is_some() => failure,
-        ErrorReason::JoinTokenInvalid => failure.hint("run `waxseal swarm join-token worker` on a manager to get the current token"),
+        ErrorReason::JoinTokenInvalid => failure.hint("run `waxseal swarm join-token worker` or `waxseal swarm join-token manager` on a manager to get the current token"),
         ErrorReason::JoinRootMismatch => failure.hint(
             "the token belongs to another cluster, or someone is intercepting the connection; get \
              the token again from a manager of the intended cluster",

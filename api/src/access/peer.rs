@@ -8,7 +8,7 @@ use tokio::{
 };
 use waxseal_cluster::{
     Refusal,
-    access::Grant,
+    access::{Grant, user_actor_name},
     objects::{
         Actor, ApiClient, Role, SocketCredential, UserCredential, actor::Who,
         api_client::Credential,
@@ -74,7 +74,7 @@ impl Peer {
 
     /// A client with a certificate from the access CA.
     pub(crate) fn user(user_id: String, serial: Vec<u8>, address: Option<IpAddr>) -> Peer {
-        let who = Who::Component(format!("user {user_id}"));
+        let who = Who::Component(user_actor_name(&user_id));
         let credential = UserCredential {
             user_id,
             serial,
@@ -131,7 +131,7 @@ impl Peer {
                 && let Some(user) = state.user(&credential.user_id)
             {
                 credential.name.clone_from(&user.name);
-                actor.who = Some(Who::Component(format!("user {}", user.name)));
+                actor.who = Some(Who::Component(user_actor_name(&user.name)));
             }
             let grant = state.grant_for(client, now);
             Arc::new(Principal { actor, grant })

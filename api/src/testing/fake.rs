@@ -11,8 +11,8 @@ use waxseal_async_impl::async_impl;
 use waxseal_autolock::UnlockKey;
 use waxseal_ca::{JoinToken, RootAuthority, rotation::UnsignedRoot};
 use waxseal_cluster::{
-    Applied, COMMAND_FORMAT, ChangeRecord, FEATURE_LEVEL, NETWORKS_LEVEL, NewCluster, PlainCipher,
-    SignerProbe, State, feature_level_plugin, new_cluster, new_id,
+    Applied, ChangeRecord, FEATURE_LEVEL, NETWORKS_LEVEL, NewCluster, PlainCipher, SignerProbe,
+    State, feature_level_plugin, new_cluster, new_id,
     objects::{
         self, Actor, Bootstrap, Command, CreateNode, StartNetworks, UpdateCluster, actor::Who,
         command::Op,
@@ -251,12 +251,9 @@ impl FakeCluster {
         inner.ticks += 1;
         let time = inner.time();
         inner.actors.push(actor.clone());
-        let applied = inner.state.apply(Command {
-            format: COMMAND_FORMAT,
-            actor: Some(actor),
-            time: Some(timestamp(time)),
-            op: Some(op),
-        })?;
+        let mut command = Command::new(actor, timestamp(time), op);
+        command.add_random_bytes(getrandom::fill).unwrap();
+        let applied = inner.state.apply(command)?;
         if std::mem::take(&mut inner.loses_leader) {
             inner.refuse = Some(|| ClusterError::NoLeader);
         }

@@ -107,6 +107,7 @@ fn describe(state: &ClusterState, compromised: bool) -> ClusterKeys {
         exposure: describe_exposure(state),
         outdated_backup: protection(state).outdated.map(|backup| backup.to_string()),
         former_managers: nodes(|node| node.ever_manager && node.role() == NodeRole::Worker),
+        manager_token_version: keys::manager_token_version(state),
         offline_nodes: nodes(|node| node.status().state() != NodeState::Ready),
         users: state.users().map(|user| user.name.clone()).collect(),
     }

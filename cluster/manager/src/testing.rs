@@ -59,7 +59,8 @@ impl World {
 
     pub(crate) fn run(&mut self, op: Op) -> Vec<Change> {
         let now = OffsetDateTime::from_unix_timestamp(NOW).unwrap();
-        let command = Command::new(component("test"), timestamp(now), op);
+        let mut command = Command::new(component("test"), timestamp(now), op);
+        command.add_random_bytes(getrandom::fill).unwrap();
         self.state.apply(command).unwrap().changes
     }
 

@@ -17,5 +17,5 @@ mod visibility;
 
 pub use confinement::{EFFECTIVE_LABEL, GrantKind, LocalRegistries, Review, Violation};
 pub use grant::Grant;
-pub use names::{check_role, check_stack_name, owner_of, parse_role, role_name};
+pub use names::{check_role, check_stack_name, owner_of, parse_role, role_name, user_actor_name};
 pub use visibility::{Owned, Scope};

@@ -15,6 +15,11 @@ const ROLES: [(Role, &str); 5] = [
     (Role::Auditor, "auditor"),
 ];
 
+/// Returns how a user appears as a command's actor, and in fields such as a token's `created_by`.
+pub fn user_actor_name(name_or_id: &str) -> String {
+    format!("user {name_or_id}")
+}
+
 /// Returns the name that operators use for a role.
 pub fn role_name(role: Role) -> &'static str {
     let known = ROLES.iter().find(|(known, _)| *known == role);

@@ -34,7 +34,7 @@ pub use task::bound_task_status;
 pub use trust::records::{MAX_LIVE_CERTIFICATES, UNASKED_RENEWAL_SECS};
 
 use crate::{
-    PayloadId, Refusal,
+    PayloadId, Refusal, Wiped,
     apply::effect::Effect,
     audit::Entries,
     objects::{Actor, Command, command::Op},
@@ -53,6 +53,7 @@ impl State {
     /// must stop, because it can't apply a command that the others apply.
     pub fn apply(&mut self, command: Command) -> Result<Applied, Refusal> {
         let stamp = self.check_command_header(&command)?;
+        let token_secret = Wiped::new(command.manager_token_secret);
         let Some(op) = command.op else {
             // An unknown operation decodes to `None`.
             return Err(Refusal::TooNew {
@@ -67,9 +68,12 @@ impl State {
         self.check_not_frozen(&op)?;
         let actor = command.actor.unwrap_or_default();
         self.authorize(&actor, &op, stamp.time.seconds)?;
-        let entries = Entries::describe(self, &actor, &op);
+        let lost = self.lost_tokens(&op, stamp.time.seconds);
+        let manager_token = self.next_manager_token(&lost, &token_secret)?;
+        let entries = Entries::describe(self, &actor, &op).map(|it| it.with_lost_tokens(&lost));
         let watch = self.watch_keys(&op);
-        let effect = self.dispatch(op, &actor, &stamp)?;
+        let mut effect = self.dispatch(op, &actor, &stamp)?;
+        (effect.changes).extend(self.invalidate_tokens(&lost, manager_token, &stamp));
         if effect.changes.iter().any(distrusts_manager) {
             self.record_former_manager();
         }

@@ -28,7 +28,7 @@ use crate::{
         audit::repeats::Delivery,
         feature_level::{AUDIT_DETAILS_LEVEL, RELEASE_0_5_LEVEL},
     },
-    trust::unlock_key,
+    trust::{removal::LostTokens, unlock_key},
 };
 
 /// The records of one command, before they get their sequence numbers.
@@ -142,6 +142,17 @@ impl Entries {
             }
         }
         Some(entries)
+    }
+
+    /// Adds the join tokens that the command invalidates to its first record.
+    pub(crate) fn with_lost_tokens(mut self, lost: &LostTokens) -> Entries {
+        if let Some(Entry { fields, .. }) = self.list.first_mut() {
+            if lost.manager_token {
+                fields.text("manager_token", "replaced");
+            }
+            fields.list("revoked_tokens", &lost.limited);
+        }
+        self
     }
 
     /// Appends the records of a command that was applied.

@@ -94,6 +94,7 @@ impl World {
                 client: None,
             }),
             time: Some(timestamp(self.now)),
+            manager_token_secret: vec![7; waxseal_ca::TOKEN_SECRET_BYTES],
             op: Some(op),
         })
     }

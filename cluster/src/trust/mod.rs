@@ -13,6 +13,7 @@ pub mod keys;
 pub mod peer_unlock;
 pub mod rejoin;
 pub mod rejoin_view;
+pub(crate) mod removal;
 pub(crate) mod root;
 pub(crate) mod signing_ca;
 pub mod unlock_key;

@@ -11,7 +11,7 @@ use waxseal_client::Client;
 use waxseal_cluster::counted;
 
 use crate::{
-    commands::{batch::inspect_each, swarm::warn_about_keys},
+    commands::{batch::inspect_each, lost_tokens::ManagerTokens, swarm::warn_about_keys},
     dry_run,
     failure::Failure,
     flags::filter_query,
@@ -195,12 +195,14 @@ async fn revoke(client: &Client, args: RevokeArgs) -> Result<(), Failure> {
         reason: args.reason,
         force: args.force,
     };
+    let tokens = ManagerTokens::read(client).await;
     let done: Revocation = client.post(&format!("{ROUTE}/revoke"), &body).await?;
     output::note(format!(
         "revoked {}",
         counted(done.revoked.len(), "certificate")
     ));
     args.format.print(&done, || print_revocation(&done))?;
+    tokens.report_losses(client).await;
     warn_about_keys(client).await;
     Ok(())
 }

@@ -11,6 +11,7 @@ pub(crate) mod engine;
 pub(crate) mod events;
 pub(crate) mod identity;
 pub(crate) mod join_token;
+mod lost_tokens;
 pub(crate) mod manager;
 pub(crate) mod manual;
 pub(crate) mod network;

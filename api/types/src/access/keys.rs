@@ -24,6 +24,8 @@ pub struct ClusterKeys {
     pub outdated_backup: Option<String>,
     /// The names of the workers that used to be managers.
     pub former_managers: Vec<String>,
+    /// Increases whenever a removal or revocation replaces the manager join token.
+    pub manager_token_version: u64,
     /// The names of the nodes that aren't ready.
     pub offline_nodes: Vec<String>,
     /// The names of all users.

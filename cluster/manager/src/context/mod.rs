@@ -10,7 +10,7 @@ use std::{
 use parking_lot::RwLock;
 use waxseal_ca::{Clock, LiveTls};
 use waxseal_cluster::{
-    Applied, State, Wiped, encode_command,
+    Applied, Refusal, State, Wiped, encode_command,
     objects::{Actor, Command, actor, command::Op},
     timestamp,
 };
@@ -73,7 +73,15 @@ impl Core {
             self.read(|state| state.require_level(level, what))?;
         }
         let time = timestamp(self.leader_client.stamp());
-        Ok(encode_command(&Command::new(actor, time, op))?)
+        let mut command = Command::new(actor, time, op);
+        command.add_random_bytes(getrandom::fill).map_err(|error| {
+            Refusal::precondition(format!(
+                "failed to get random bytes from the system: {error}"
+            ))
+        })?;
+        let encoded = encode_command(&command);
+        drop(Wiped::new(command.manager_token_secret));
+        Ok(encoded?)
     }
 
     /// Proposes a command on behalf of a component of the leader. The command is only valid while

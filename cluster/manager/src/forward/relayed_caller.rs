@@ -157,9 +157,9 @@ mod tests {
             let now = time::OffsetDateTime::from_unix_timestamp(NOW).unwrap();
             let now = waxseal_cluster::timestamp(now);
             let test = crate::component("test");
-            state
-                .apply(waxseal_cluster::objects::Command::new(test, now, op))
-                .unwrap();
+            let mut command = waxseal_cluster::objects::Command::new(test, now, op);
+            command.add_random_bytes(getrandom::fill).unwrap();
+            state.apply(command).unwrap();
         };
         // Add a second manager, so that this one can be removed.
         run(Op::ObserveNodes(ObserveNodes {

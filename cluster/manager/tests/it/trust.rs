@@ -330,8 +330,11 @@ async fn a_limited_token_is_checked_against_the_callers_address() {
         let refused = join(&group, &joiner, guess.expose_text())
             .await
             .unwrap_err();
-        let text = "A valid join token is necessary to join this cluster";
-        assert_eq!(refused.message(), text);
+        let wrong = waxseal_ca::IssuanceRefusal::Token(waxseal_ca::TokenError::WrongSecret);
+        assert_eq!(
+            refused.message(),
+            waxseal_wire::issuance_status(&wrong).message()
+        );
     }
     let joiner = group.world.joiner(at(&group, follower)).await;
     let (node_id, credentials) = join(&group, &joiner, &near).await.unwrap();

@@ -1,13 +1,16 @@
-//! Creates and revokes limited join tokens, and reserves, spends, and releases their uses.
+//! Creates and revokes limited join tokens, and reserves, spends, and releases their uses. Also
+//! replaces the manager token after a removal.
 
 use std::{net::IpAddr, sync::Arc};
+
+use waxseal_ca::{BundleDigest, JoinToken};
 
 use super::records::name_of;
 use crate::{
     Refusal,
     apply::effect::Effect,
     objects::{
-        Actor, Annotations, Certificate, CreateJoinToken, LimitedToken, Node, NodeRole,
+        Actor, Annotations, Certificate, Cluster, CreateJoinToken, LimitedToken, Node, NodeRole,
         Reservation, RevokeJoinToken, cidr::Cidr,
     },
     state::{
@@ -17,6 +20,7 @@ use crate::{
         Admission, DEAD_TOKEN_SECS, MAX_LIMITED_TOKENS, MAX_TOKEN_CIDRS, MAX_TOKEN_TTL_SECS,
         MAX_TOKEN_USES, is_reservation_expired,
     },
+    trust::removal::LostTokens,
     validate::validate_annotations,
 };
 
@@ -78,6 +82,46 @@ impl State {
             .iter()
             .flat_map(|token| self.revoke_token(token, stamp))
             .collect()
+    }
+
+    /// Returns the new manager token if the current one is lost.
+    pub(crate) fn next_manager_token(
+        &self,
+        lost: &LostTokens,
+        secret: &[u8],
+    ) -> Result<Option<JoinToken>, Refusal> {
+        let Some(cluster) = self.cluster().filter(|_| lost.manager_token) else {
+            return Ok(None);
+        };
+        let secret = secret.as_array();
+        let secret = secret.ok_or(Refusal::missing("secret for a new manager token"))?;
+        let digest = BundleDigest::of(&cluster.trusted_roots());
+        Ok(Some(JoinToken::generate(digest, secret)))
+    }
+
+    /// Revokes the lost limited tokens, and stores the new manager token, if there is one.
+    pub(crate) fn invalidate_tokens(
+        &mut self,
+        lost: &LostTokens,
+        manager_token: Option<JoinToken>,
+        stamp: &Stamp,
+    ) -> Vec<Change> {
+        let mut changes = Vec::new();
+        for id in &lost.limited {
+            if let Some(token) = self.join_tokens.get(id).cloned() {
+                changes.extend(self.revoke_token(&token, stamp));
+            }
+        }
+        if let Some((token, old)) = manager_token.zip(self.cluster()) {
+            let mut new = Cluster::clone(old);
+            let root = new.root_ca.get_or_insert_default();
+            root.join_tokens.get_or_insert_default().manager = token.expose_text().to_owned();
+            new.key_ledger.get_or_insert_default().manager_token_version = stamp.version;
+            // A pending update contains the old token, so it must become stale.
+            new.meta = stamp.updated(old.meta.as_ref());
+            changes.push(self.set_cluster(new));
+        }
+        changes
     }
 
     fn revoke_token(&mut self, old: &LimitedToken, stamp: &Stamp) -> Vec<Change> {

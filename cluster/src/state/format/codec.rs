@@ -7,6 +7,7 @@ use std::ops::Range;
 
 use prost::Message;
 use prost_types::Timestamp;
+use waxseal_ca::TOKEN_SECRET_BYTES;
 
 use crate::{
     Wiped,
@@ -67,8 +68,24 @@ impl Command {
             format: COMMAND_FORMAT,
             actor: Some(actor),
             time: Some(time),
+            manager_token_secret: Vec::new(),
             op: Some(op),
         }
+    }
+
+    /// Adds the secret random bytes that applying the command may need.
+    ///
+    /// # Errors
+    /// Returns the error from `fill`.
+    pub fn add_random_bytes<E>(
+        &mut self,
+        fill: impl FnOnce(&mut [u8]) -> Result<(), E>,
+    ) -> Result<(), E> {
+        if !self.op.as_ref().is_some_and(Op::may_replace_manager_token) {
+            return Ok(());
+        }
+        self.manager_token_secret = vec![0; TOKEN_SECRET_BYTES];
+        fill(&mut self.manager_token_secret)
     }
 }
 

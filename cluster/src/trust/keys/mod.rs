@@ -118,6 +118,11 @@ pub fn is_retired_key(state: &State, key: &[u8]) -> bool {
     key_digest(key).is_some_and(|key| is_retired(state, &key))
 }
 
+/// Returns the state version at which a removal or revocation last replaced the manager token.
+pub fn manager_token_version(state: &State) -> u64 {
+    ledger(state).map_or(0, |ledger| ledger.manager_token_version)
+}
+
 /// Returns the kind of the complete rotation that still has keys to replace, if any.
 pub fn unfinished_rotation(state: &State) -> KeyRotation {
     let is_due = |credential: &Credential| credential.progress(state) == Some(Progress::Due);

@@ -26,7 +26,7 @@ const NOW: time::OffsetDateTime = time::OffsetDateTime::UNIX_EPOCH;
 /// The fields that hold each credential.
 #[rustfmt::skip]
 const FIELDS: &[(&str, &str)] = &[
-    ("join_tokens", "JoinTokens.worker JoinTokens.manager"),
+    ("join_tokens", "JoinTokens.worker JoinTokens.manager Command.manager_token_secret"),
     ("node_ca", "RootCa.ca_key RootRotation.ca_key CaConfig.signing_ca_key"),
     ("trust_history_key", "TrustHistory.key ExtendTrustHistory.key"),
     ("network_keys", "NetworkKey.key RotateNetworkKeys.gossip RotateNetworkKeys.ipsec"),

@@ -120,12 +120,15 @@ pub fn refusal_status(refusal: &Refusal) -> Status {
 
 /// Returns the status for a rejected certificate request.
 ///
-/// An invalid token gets swarmkit's message, which clients recognize.
+/// An invalid token gets swarmkit's message, which clients recognize. The hint after it is always
+/// the same, so that it doesn't reveal whether the token was ever valid.
 pub fn issuance_status(refusal: &IssuanceRefusal) -> Status {
     let code = match refusal {
         IssuanceRefusal::Token(_) => {
             return Status::invalid_argument(
-                "A valid join token is necessary to join this cluster",
+                "A valid join token is necessary to join this cluster; the token may have been \
+                 replaced (removing or revoking a manager replaces the manager token), so get the \
+                 current one with `docker swarm join-token` on a manager",
             );
         }
         IssuanceRefusal::Csr(_) => Code::InvalidArgument,
@@ -177,12 +180,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_bad_token_gets_swarmkits_text() {
+    fn a_bad_token_gets_swarmkits_text_and_a_hint() {
         let status = issuance_status(&IssuanceRefusal::Token(TokenError::WrongSecret));
         assert_eq!(
             engine_text(&status),
             "rpc error: code = InvalidArgument desc = A valid join token is necessary to join \
-             this cluster"
+             this cluster; the token may have been replaced (removing or revoking a manager \
+             replaces the manager token), so get the current one with `docker swarm join-token` \
+             on a manager"
         );
     }
 

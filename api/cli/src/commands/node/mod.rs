@@ -20,6 +20,7 @@ use waxseal_cluster::{rounded_duration, shell_word};
 use crate::{
     commands::{
         batch::{Removal, inspect_each},
+        lost_tokens::ManagerTokens,
         service::tasks,
         swarm::{SUGGESTION, warn_about_keys},
     },
@@ -398,8 +399,9 @@ async fn remove(client: &Client, args: &RemoveArgs) -> Result<(), Failure> {
     };
     // Only Waxseal's managers know which workers used to be managers.
     let former = async || Some(client.cluster_keys().await.ok()?.former_managers.len());
-    let before = former().await;
+    let (before, tokens) = (former().await, ManagerTokens::read(client).await);
     let outcome = removal.each(&args.nodes, check, remove).await;
+    tokens.report_losses(client).await;
     if before > Some(0) && former().await < before {
         output::note(SUGGESTION);
         warn_about_keys(client).await;

@@ -1,6 +1,7 @@
 //! `waxseal user`: manages users, their roles, and their certificates.
 
 mod context;
+mod former_admin;
 
 use clap::Subcommand;
 use serde_json::Value;
@@ -10,6 +11,7 @@ use waxseal_api_types::users::{
 use waxseal_client::{Client, segment};
 use waxseal_cluster::{counted, shell_word};
 
+use self::former_admin::Administrators;
 use crate::{
     commands::batch::{Removal, exists, inspect_each},
     dry_run,
@@ -152,7 +154,10 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<(), Failure
                 dry_run: args.dry_run,
             };
             let check = async |name: &str| exists(client, ROUTE, name).await;
-            removal.delete(client, ROUTE, &args.users, check).await
+            let administrators = Administrators::read(client).await;
+            let outcome = removal.delete(client, ROUTE, &args.users, check).await;
+            administrators.report_losses(client).await;
+            outcome
         }
         Command::Context(args) => context::run(client, args).await,
         Command::Revoke(args) => revoke(client, args).await,
@@ -176,7 +181,10 @@ async fn update(client: &Client, args: UpdateArgs) -> Result<(), Failure> {
         remove_stacks: args.stack_rm,
     };
     let path = format!("{ROUTE}/{}/update", segment(&args.user));
-    print_change(client.post(&path, &body).await?, args.format)
+    let administrators = Administrators::read(client).await;
+    print_change(client.post(&path, &body).await?, args.format)?;
+    administrators.report_losses(client).await;
+    Ok(())
 }
 
 /// Prints the user's role after a change, and warns about stacks that the user can't use yet.
@@ -264,11 +272,14 @@ async fn revoke(client: &Client, args: RevokeArgs) -> Result<(), Failure> {
     let body = UserRevokeRequest {
         serial: args.serial,
     };
+    let administrators = Administrators::read(client).await;
     client.post_ignoring_response(&path, &body).await?;
     output::line(shown(&match body.serial {
         Some(serial) => format!("revoked certificate {serial} for user {}", args.user),
         None => format!("revoked all certificates for user {}", args.user),
-    }))
+    }))?;
+    administrators.report_losses(client).await;
+    Ok(())
 }
 
 async fn preview_revocation(client: &Client, args: &RevokeArgs) -> Result<(), Failure> {

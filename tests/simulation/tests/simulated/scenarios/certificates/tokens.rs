@@ -5,6 +5,7 @@ use std::{thread::sleep, time::Duration};
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 use waxseal_simulation::{Node, simulate};
+use waxseal_tests::eventually;
 
 /// Returns a token's entry in `waxseal join-token ls`.
 fn token(manager: &Node, label: &str) -> Result<Value> {
@@ -80,5 +81,54 @@ fn the_json_results_are_enough_to_join() -> Result<()> {
         let created = json("join-token create")?;
         let field = |name: &'static str| created[name].as_str().context(name);
         worker.join(field("token")?, field("address")?).map(drop)
+    })
+}
+
+#[test]
+fn a_removed_manager_cannot_join_again_with_the_tokens_that_it_knew() -> Result<()> {
+    simulate(|| {
+        let (first, retired) = (Node::start("first")?, Node::start("retired")?);
+        first.init(&[])?;
+        let (worker_token, manager_token) = (first.worker_token()?, first.manager_token()?);
+        let limited = create(&first, "fleet", &["--role", "manager", "--uses", "5"])?;
+        retired.join(&limited, &first.remote())?;
+        eventually("the manager is demoted", Duration::from_secs(60), || {
+            first.cli.ok_line("node demote retired")
+        })?;
+        ensure!(first.manager_token()? == manager_token);
+        let removal = first.cli.run(&["node", "rm", "--force", "retired"])?;
+        let said = removal.err();
+        for text in ["replaced the manager join token", "revoked the limited"] {
+            ensure!(said.contains(text), "{said}");
+        }
+        retired.cli.ok_line("swarm leave --force")?;
+        let said = retired.join_fails(&manager_token, &first.remote())?;
+        let hint = "necessary to join this cluster; the token may have been replaced";
+        ensure!(said.contains(hint), "{said}");
+        let said = retired.join_fails(&limited, &first.remote())?;
+        ensure!(said.contains("was revoked"), "{said}");
+        ensure!(first.worker_token()? == worker_token);
+        retired.join(&first.manager_token()?, &first.remote())?;
+        Ok(())
+    })
+}
+
+#[test]
+fn a_former_administrators_other_credentials_are_named() -> Result<()> {
+    simulate(|| {
+        let manager = Node::start("manager")?;
+        manager.init(&[])?;
+        for (name, role, change, is_named) in [
+            ("ann", "admin", &["rm", "ann"][..], true),
+            ("bob", "admin", &["update", "bob", "--role", "viewer"], true),
+            ("cat", "admin", &["update", "cat", "--role", "admin"], false),
+            ("dan", "viewer", &["rm", "dan"], false),
+        ] {
+            manager.cli.ok(&["user", "add", name, "--role", role])?;
+            let output = manager.cli.run(&[&["user"], change].concat())?;
+            let said = output.err();
+            ensure!(said.contains("unlock-key --rotate") == is_named, "{said}");
+        }
+        Ok(())
     })
 }
