@@ -86,7 +86,7 @@ pub enum JoinError {
     #[error("the cluster's root certificate cannot be used: {0}")]
     Root(#[from] TrustError),
     /// No certificate was issued.
-    #[error("{}", certificate_text(.0))]
+    #[error("{0}")]
     Certificate(#[from] CertificateError),
     /// The token is a manager token for a stock swarm.
     #[error(
@@ -124,16 +124,6 @@ fn token_text(error: &TokenError) -> String {
              token",
             expected.hex(),
             found.hex()
-        ),
-        other => other.to_string(),
-    }
-}
-
-fn certificate_text(error: &CertificateError) -> String {
-    match error {
-        CertificateError::Refused(status) if status.code() == Code::InvalidArgument => format!(
-            "{}; to get the current token, run `docker swarm join-token worker` on a manager",
-            engine_text(status)
         ),
         other => other.to_string(),
     }
