@@ -359,10 +359,15 @@ impl DockerSocket {
         let path = format!("/containers/json?all=1&{filters}");
         let [listed]: [serde_json::Value; 1] = self.get(&path).await.ok()?;
         let (id, data_root) = (listed["Id"].as_str()?, data_root.to_str()?);
-        // The engine can have its own mount namespace.
-        let engine = UnixStream::connect(&self.0).await.ok()?;
-        let pid = engine.peer_cred().ok()?.pid()?;
+        let pid = self.pid().await?;
         Some(format!("/proc/{pid}/root{data_root}/containers/{id}/mounts/secrets").into())
+    }
+
+    /// Returns the ID of the process that listens on the socket. The engine can have its own mount
+    /// namespace, so its files are reached through this process.
+    pub(crate) async fn pid(&self) -> Option<u32> {
+        let engine = UnixStream::connect(&self.0).await.ok()?;
+        engine.peer_cred().ok()?.pid()?.try_into().ok()
     }
 
     /// Returns the names of a running container's processes. The engine runs `ps` to find them.

@@ -20,6 +20,7 @@ pub mod fuzz;
 mod leftovers;
 mod logs;
 mod membership;
+mod page_locks;
 mod presence;
 mod record;
 mod release;
@@ -165,6 +166,7 @@ impl Gate {
             tokio::spawn(presence::watch(Arc::clone(&context), Arc::clone(&clock))),
             tokio::spawn(launches::watch(Arc::clone(&context), Arc::clone(&clock))),
             tokio::spawn(containers::watch(Arc::clone(&context))),
+            tokio::spawn(page_locks::keep(Arc::clone(&context))),
             tokio::spawn(leftovers::remove(Arc::clone(&context))),
             tokio::spawn(restart::keep(Arc::clone(&context), docker.clone())),
             tokio::spawn(membership::keep(Arc::clone(&context), docker)),

@@ -19,11 +19,13 @@ mod view;
 
 pub use change::{
     Access, ChangeError, FileOrigin, FileWatch, NewContent, Opens, ReadTracker, Rewrites,
-    WatchError, change_files, differing_files, read_file, watch_files, watch_problem,
+    WatchError, change_files, differing_files, lock_container_files, read_file, watch_files,
+    watch_problem,
 };
 pub use error::MountError;
 pub use files::files_tmpfs::{FilesTmpfs, MAX_FILES};
 pub use files::locked_pages::{LockedPages, lock_memory};
+pub use files::memory_file::{MemoryFile, read_memory_file};
 pub use files::ramfs;
 pub use files::selinux;
 pub use files::task_file::TaskFile;

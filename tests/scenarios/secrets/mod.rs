@@ -3,6 +3,7 @@
 mod lifecycle;
 mod markers;
 mod sources;
+mod swap;
 mod templates;
 pub(crate) mod variables;
 pub(crate) mod versions;

@@ -387,6 +387,18 @@ impl Dockerd {
         self.running.is_some()
     }
 
+    /// Returns the engine's process ID.
+    ///
+    /// # Errors
+    /// Fails if the engine isn't running.
+    pub fn pid(&self) -> Result<u32> {
+        Ok(self
+            .running
+            .as_ref()
+            .context("the engine does not run")?
+            .pid())
+    }
+
     /// Returns the engine's directory.
     #[must_use]
     pub fn dir(&self) -> &Path {

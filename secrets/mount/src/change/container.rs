@@ -23,7 +23,7 @@ use super::own_file::VerifiedFile;
 use crate::process::processes;
 
 /// Suffix of the path where an engine mounts the tmpfs.
-const ENGINE_DIRECTORY: &str = "mounts/secrets";
+pub(super) const ENGINE_DIRECTORY: &str = "mounts/secrets";
 /// Maximum attempts to remount the tmpfs read-only, which fails while a file is open for writing.
 const READ_ONLY_ATTEMPTS: u32 = 50;
 const READ_ONLY_INTERVAL: Duration = Duration::from_millis(2);

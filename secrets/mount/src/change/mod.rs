@@ -23,6 +23,7 @@ mod native;
 mod own_file;
 mod read;
 mod reads;
+mod resident;
 mod survive;
 
 use std::path::PathBuf;
@@ -44,6 +45,7 @@ use native::NativeTmpfs;
 use own_file::VerifiedFile;
 pub use read::read_file;
 pub use reads::{Opens, ReadTracker, Rewrites};
+pub use resident::lock_container_files;
 
 /// How long to wait for leases. A reader in a tight loop delays them by a few milliseconds.
 const LEASE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -203,7 +205,7 @@ fn change(
                 Ok(false)
             } else {
                 tmpfs.make_writable()?;
-                write(&task, &outdated, LEASE_TIMEOUT, reads).map(|()| true)
+                write_container(&task, &outdated, reads).map(|()| true)
             };
             // Always do this, because an interrupted change may have left the tmpfs writable.
             let restored = tmpfs.make_read_only();
@@ -257,26 +259,53 @@ fn write_native(
     tmpfs
         .grow_to_fit(files.iter().map(|(_, new)| new.data.len() as u64))
         .map_err(step("enlarge a file system"))?;
-    write(task, files, timeout, reads)
+    write(task, files, &open_all(files, reads)?, timeout, reads)
+}
+
+/// Writes a container's files, whose pages stay locked throughout.
+fn write_container(
+    task: &Namespace<'_>,
+    files: &[Outdated<'_>],
+    reads: &ReadTracker,
+) -> Result<(), ChangeError> {
+    let rewrites = open_all(files, reads)?;
+    // A mapping prevents a lease unless both come from the same open file.
+    for ((file, _), rewrite) in files.iter().zip(&rewrites) {
+        resident::lock_through(file, Some(&rewrite.file));
+    }
+    let written = write(task, files, &rewrites, LEASE_TIMEOUT, reads);
+    // Lock any new pages, and stop using the writable files, which would prevent a remount.
+    for (file, _) in files {
+        resident::lock_through(file, reads.open(file, OFlags::RDONLY).ok().as_ref());
+    }
+    written
+}
+
+fn open_all<'a>(
+    files: &[Outdated<'a>],
+    reads: &ReadTracker,
+) -> Result<Vec<Rewrite<'a>>, ChangeError> {
+    let mut rewrites = Vec::with_capacity(files.len());
+    for (file, new) in files {
+        rewrites.push(Rewrite {
+            file: reads
+                .open(file, OFlags::RDWR)
+                .map_err(step("open a file for writing"))?,
+            data: &new.data,
+        });
+    }
+    Ok(rewrites)
 }
 
 fn write(
     task: &Namespace<'_>,
     files: &[Outdated<'_>],
+    rewrites: &[Rewrite<'_>],
     timeout: Duration,
     reads: &ReadTracker,
 ) -> Result<(), ChangeError> {
-    let mut rewrites = Vec::with_capacity(files.len());
-    for (file, new) in files {
-        rewrites.push(Rewrite {
-            file: reads
-                .open(file, OFlags::WRONLY)
-                .map_err(step("open a file for writing"))?,
-            data: &new.data,
-        });
-    }
-    if let Some(_leases) = Leases::take(&rewrites, timeout)? {
-        let written = lease::write_all(&rewrites);
+    if let Some(_leases) = Leases::take(rewrites, timeout)? {
+        let written = lease::write_all(rewrites);
         // No process has the files open, so the watches see exactly the reads of the new data.
         for (file, _) in files {
             reads.restart(file, Access::Never, Vec::new());
@@ -297,8 +326,8 @@ fn write(
     });
     if covered.is_ok() {
         // If the write fails, the temporary mounts stay until the next change.
-        let _leases = Leases::take(&rewrites, timeout).inspect_err(|_| reads.doubt())?;
-        let written = lease::write_all(&rewrites);
+        let _leases = Leases::take(rewrites, timeout).inspect_err(|_| reads.doubt())?;
+        let written = lease::write_all(rewrites);
         for ((file, _), covers) in files.iter().zip(watches) {
             reads.restart(file, Access::Possible, covers);
         }

@@ -41,16 +41,19 @@ impl VerifiedFile {
     }
 
     pub(super) fn open(&self, access: OFlags) -> io::Result<File> {
-        let itself = descriptor_path(self.as_fd());
-        // A blocking call would wait 45 seconds for a task that holds a lease on its file.
-        let flags = access | OFlags::NONBLOCK | OFlags::CLOEXEC;
         let deadline = Instant::now() + LEASE_TIMEOUT;
         loop {
-            match openat(CWD, &itself, flags, Mode::empty()) {
+            match self.try_open(access) {
                 Err(Errno::AGAIN) if Instant::now() < deadline => sleep(OPEN_INTERVAL),
-                opened => return Ok(File::from(opened?)),
+                opened => return Ok(opened?),
             }
         }
+    }
+
+    /// Fails if a task holds a lease on its file. A blocking call would wait 45 seconds.
+    pub(super) fn try_open(&self, access: OFlags) -> Result<File, Errno> {
+        let flags = access | OFlags::NONBLOCK | OFlags::CLOEXEC;
+        openat(CWD, descriptor_path(self.as_fd()), flags, Mode::empty()).map(File::from)
     }
 }
 

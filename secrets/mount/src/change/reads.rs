@@ -13,6 +13,7 @@ use zeroize::Zeroizing;
 
 use super::inotify::{self, Access, FileWatch, Listener, OwnEvents, WatchError, lock};
 use super::own_file::{VerifiedFile, descriptor_path};
+use super::resident;
 use crate::files::locked_pages::Mapping;
 
 /// Watches the files of one task. The default value watches nothing.
@@ -150,6 +151,7 @@ impl ReadTracker {
         let files = files.ok_or(io::ErrorKind::NotFound)?;
         self.prepare();
         for (file, name) in files.iter().zip(&self.names) {
+            resident::lock_once(file);
             self.watch(file, name, Access::Never);
         }
         Ok(())

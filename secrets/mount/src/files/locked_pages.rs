@@ -32,6 +32,9 @@ pub(crate) struct Mapping {
     len: usize,
 }
 
+// SAFETY: the pointer is never dereferenced, and any thread may lock or unmap the range.
+unsafe impl Send for Mapping {}
+
 impl Mapping {
     /// Maps `len` bytes of a file for reading. `len` must not be 0.
     pub(crate) fn new(file: BorrowedFd<'_>, len: usize) -> io::Result<Self> {
@@ -44,9 +47,14 @@ impl Mapping {
     /// Like [`new`](Self::new), but also locks the pages.
     pub(crate) fn locked(file: BorrowedFd<'_>, len: usize) -> io::Result<Self> {
         let mapping = Self::new(file, len)?;
-        // SAFETY: the range belongs to this mapping.
-        unsafe { mlock(mapping.start, len) }?;
+        mapping.lock()?;
         Ok(mapping)
+    }
+
+    /// Locks the pages until the mapping is dropped.
+    pub(crate) fn lock(&self) -> io::Result<()> {
+        // SAFETY: the range belongs to this mapping.
+        Ok(unsafe { mlock(self.start, self.len) }?)
     }
 
     /// Fills `buffer` from the start of the mapping. The kernel copies the data, so a truncated

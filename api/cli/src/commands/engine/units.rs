@@ -39,6 +39,7 @@ SocketUser=root
 SocketGroup={group}
 "
     );
+    // Both processes have the containers' secrets in their own memory. Tasks have other cgroups.
     let own_service = "[Unit]
 Wants=waxseal.socket
 After=waxseal.socket
@@ -46,10 +47,14 @@ PartOf=waxseal.socket
 
 [Service]
 Environment=WAXSEAL_ENGINE=unix:///run/docker.sock
+MemorySwapMax=0
 ";
     let engine_service = "[Unit]
 Wants=waxseal.service
 After=waxseal.service
+
+[Service]
+MemorySwapMax=0
 ";
     let engine_socket = "[Unit]
 Wants=waxseal.socket
