@@ -1243,9 +1243,26 @@ pub struct HeldValue {
     /// True if the secret's source supplied the value.
     #[prost(bool, tag = "15")]
     pub is_from_source: bool,
-    /// In a node's record, true if the node has stopped reporting the value.
+    /// In a node's record, true if the node has stopped reporting the value. In `KeptValues`, true if
+    /// the node's daemon doesn't have the value in memory.
     #[prost(bool, tag = "16")]
     pub is_gone: bool,
+    /// True if the value doesn't depend on a running task. Unless `digest` is empty, the node's daemon
+    /// has it in memory. Requires feature level 19.
+    #[prost(bool, tag = "470")]
+    pub is_detached: bool,
+}
+/// The values that a recovery has lost, and that one node had when it rejoined or was removed. They
+/// stay until an operator saves or discards them.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct KeptValues {
+    #[prost(string, tag = "1")]
+    pub node_id: ::prost::alloc::string::String,
+    /// The record can outlive the node.
+    #[prost(string, tag = "2")]
+    pub hostname: ::prost::alloc::string::String,
+    #[prost(message, repeated, tag = "3")]
+    pub values: ::prost::alloc::vec::Vec<HeldValue>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct FileTarget {
@@ -2994,6 +3011,9 @@ pub struct Cluster {
     /// The latest leaderships that served nodes, oldest first.
     #[prost(message, repeated, tag = "350")]
     pub leaderships: ::prost::alloc::vec::Vec<Leadership>,
+    /// At most one entry per node. Requires feature level 19.
+    #[prost(message, repeated, tag = "470")]
+    pub kept_values: ::prost::alloc::vec::Vec<KeptValues>,
     /// Absent below feature level 17.
     #[prost(message, optional, tag = "360")]
     pub key_ledger: ::core::option::Option<KeyLedger>,
@@ -5118,6 +5138,12 @@ pub struct SetUnsavedValues {
     pub values: ::prost::alloc::vec::Vec<HeldValue>,
     #[prost(bool, tag = "3")]
     pub is_partial: bool,
+    /// Values to add to `Cluster.kept_values`, or to update there. Requires feature level 19.
+    #[prost(message, repeated, tag = "470")]
+    pub kept: ::prost::alloc::vec::Vec<HeldValue>,
+    /// Removes the nodes from `Cluster.kept_values`. Requires feature level 19.
+    #[prost(bool, tag = "471")]
+    pub discards_kept: bool,
 }
 /// Sets `Node.unsaved_values` on a node that has seen a state that the managers have lost. Requires
 /// feature level 17.

@@ -9,7 +9,7 @@ use waxseal_api_types::{
 };
 use waxseal_cluster::{
     PayloadId, State, abridged, counted, date_time, held_version, is_final,
-    objects::{ReadState, Task, VersionHistory, VersionRecord},
+    objects::{HeldValue, ReadState, Task, VersionHistory, VersionRecord},
     plan::{DeliveryState, delivery_state},
     shell_word, task_name,
     versions::{OverwriteBlocker, order_problem},
@@ -48,6 +48,7 @@ pub(super) fn check(inputs: &Inputs, state: &State, findings: &mut Vec<Finding>)
         }
     }
     newer_data(state, findings);
+    kept_values(state, findings);
 }
 
 impl<'a> Versioned<'a> {
@@ -230,12 +231,45 @@ fn newer_data(state: &State, findings: &mut Vec<Finding>) {
     findings.extend(objects.into_iter().filter_map(|object| {
         let name = &state.payload_annotations(object)?.name;
         let text = format!(
-            "a task holds newer data for {} {name} than the managers, and will lose it when it \
-             restarts",
+            "a task holds newer data for {} {name} than the managers, and may have the only copy",
             object.kind
         );
         let found =
             finding(Code::TaskHasNewerData, text).inspect(&[object.kind.as_str(), "ps", name]);
         Some(found.about(subject(object.kind.as_str(), object.id, name)))
     }));
+}
+
+/// Reports the values that a recovery has lost, and that aren't in a running task anymore.
+fn kept_values(state: &State, findings: &mut Vec<Finding>) {
+    const MAX_NAMED: usize = 5;
+    let unsaved = state.unsaved();
+    for kept in unsaved.kept() {
+        let id = &kept.node_id;
+        let values = unsaved.detached(id).filter(|it| !unsaved.has_saved(id, it));
+        let (gone, in_memory): (Vec<_>, Vec<_>) = values.partition(|value| value.is_gone);
+        let names = |values: &[&HeldValue]| {
+            let names = values.iter().map(|it| format!("{} {}", it.kind(), it.name));
+            abridged(&Vec::from_iter(names.collect::<BTreeSet<_>>()), MAX_NAMED)
+        };
+        let mut parts = Vec::new();
+        if !in_memory.is_empty() {
+            let names = names(&in_memory);
+            parts.push(format!(
+                "has a newer value of {names} than the managers, only in memory"
+            ));
+        }
+        if !gone.is_empty() {
+            parts.push(format!(
+                "had a newer value of {}, which is now lost",
+                names(&gone)
+            ));
+        }
+        if !parts.is_empty() {
+            let text = format!("node {} {}", kept.hostname, parts.join(", and "));
+            let found = finding(Code::TaskHasNewerData, text)
+                .fix("save or discard the values; waxseal node returns shows the commands");
+            findings.push(found.about(subject("node", id, &kept.hostname)));
+        }
+    }
 }

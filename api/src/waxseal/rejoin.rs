@@ -3,7 +3,7 @@
 //!
 //! Errors are problem documents (RFC 9457).
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 use axum::{extract::State, response::Response};
 use http::StatusCode;
@@ -15,7 +15,7 @@ use waxseal_ca::JoinToken;
 use waxseal_cluster::{
     Lookup, awaits_approval, hostname,
     objects::{
-        ApproveRestored, ApproveReturn, Node, SetReturnWindow, SetUnsavedValues,
+        Actor, ApproveRestored, ApproveReturn, HeldValue, Node, SetReturnWindow, SetUnsavedValues,
         api_client::Credential, command::Op,
     },
     timestamp,
@@ -140,6 +140,7 @@ async fn list(State(api): State<ApiState>) -> Result<Response, Problem> {
                 nodes: state
                     .nodes()
                     .filter_map(|node| rejoining_node(state, node, now))
+                    .chain(removed_nodes(state))
                     .collect(),
                 reconnecting: state
                     .nodes()
@@ -181,9 +182,51 @@ fn rejoining_node(
         .unsaved_values
         .as_ref()
         .filter(|_| blockers.contains(&Blocker::UnsavedValues));
-    let shown = waiting.is_some() || possible_clone.is_some() || restored || held.is_some();
-    let values = held.iter().flat_map(|held| &held.values);
-    let unsaved = values.map(|value| UnsavedValue {
+    let at_risk = held.map_or(&[][..], |held| &held.values);
+    let at_risk_keys: BTreeSet<_> = at_risk.iter().map(HeldValue::key).collect();
+    let kept = state.unsaved().detached(&node.id);
+    let kept = kept.filter(|value| !at_risk_keys.contains(&value.key()));
+    let kept = kept.map(|value| UnsavedValue {
+        is_kept: !value.is_gone,
+        ..unsaved_value(state, &node.id, value)
+    });
+    let at_risk = at_risk.iter().map(|it| unsaved_value(state, &node.id, it));
+    let unsaved: Vec<_> = at_risk.chain(kept).collect();
+    let may_rejoin = held.is_none() && !unsaved.is_empty();
+    let shown =
+        waiting.is_some() || possible_clone.is_some() || restored || held.is_some() || may_rejoin;
+    shown.then(|| ReturningNode {
+        node_id: node.id.clone(),
+        hostname: shown_hostname(node).to_owned(),
+        waiting,
+        possible_clone,
+        restored,
+        cannot_report_values: restored
+            && !node.reports_values()
+            && !rejoin::has_unverified_key(node, now),
+        unsaved_values: unsaved,
+        has_unlisted_values: held.is_some_and(|held| held.is_partial),
+        may_rejoin,
+    })
+}
+
+/// Lists the nodes that were removed before their values were saved.
+fn removed_nodes(state: &waxseal_cluster::State) -> impl Iterator<Item = ReturningNode> {
+    let removed = state.unsaved().kept().iter();
+    let removed = removed.filter(|it| state.node(&it.node_id).is_none());
+    removed.map(|it| ReturningNode {
+        node_id: it.node_id.clone(),
+        hostname: it.hostname.clone(),
+        unsaved_values: (it.values.iter())
+            .map(|value| unsaved_value(state, &it.node_id, value))
+            .collect(),
+        may_rejoin: true,
+        ..ReturningNode::default()
+    })
+}
+
+fn unsaved_value(state: &waxseal_cluster::State, node_id: &str, value: &HeldValue) -> UnsavedValue {
+    UnsavedValue {
         name: value.name.clone(),
         object_id: value.object_id.clone(),
         is_from_source: value.is_from_source,
@@ -195,26 +238,15 @@ fn rejoining_node(
             .any(|kept| kept.name.eq_ignore_ascii_case(&value.name)),
         is_verifiable: !value.digest.is_empty(),
         is_gone: value.is_gone,
-        is_saved: state.unsaved().has_saved(&node.id, value),
+        is_kept: value.is_detached && !value.is_gone,
+        is_saved: state.unsaved().has_saved(node_id, value),
         earlier_version: state.unsaved().earlier_version_with(value),
         stack: value.stack.clone(),
         task: value.task_name.clone(),
         path: value.path.clone(),
         pid: value.pid,
         version: value.version,
-    });
-    shown.then(|| ReturningNode {
-        node_id: node.id.clone(),
-        hostname: shown_hostname(node).to_owned(),
-        waiting,
-        possible_clone,
-        restored,
-        cannot_report_values: restored
-            && !node.reports_values()
-            && !rejoin::has_unverified_key(node, now),
-        unsaved_values: unsaved.collect(),
-        has_unlisted_values: held.is_some_and(|held| held.is_partial),
-    })
+    }
 }
 
 /// Returns a node's hostname. A node without a description uses the name in its rejoin request.
@@ -260,7 +292,25 @@ async fn approve(
     Caller(actor): Caller,
     Json(body): Json<ApproveRequest>,
 ) -> Result<Response, Problem> {
+    let name = id.clone();
+    let removed = api.read(move |state| {
+        let mut removed = removed_nodes(state);
+        let found = removed.find(|it| it.node_id == name || it.hostname == name);
+        found.filter(|_| matches!(state.find_node(&name), Lookup::NotFound))
+    });
+    if let Some(removed) = removed.await? {
+        let is_saved = removed.is_saved();
+        return release_values(&api, actor, removed.node_id, is_saved, &body).await;
+    }
     let node = api.find("node", &id, find_waiting).await?;
+    let node_id = node.id.clone();
+    let (has_kept, is_saved) = api
+        .read(move |state| {
+            let (unsaved, id) = (state.unsaved(), &*node_id);
+            let is_saved = unsaved.detached(id).all(|it| unsaved.has_saved(id, it));
+            (!unsaved.kept_by(id).is_empty(), is_saved)
+        })
+        .await?;
     let now = api.node.now();
     let pending = rejoin::pending_rejoin(&node, &timestamp(now));
     let readmit = Op::ApproveRestored(ApproveRestored {
@@ -270,6 +320,7 @@ async fn approve(
         if body.discard_unsaved {
             let op = SetUnsavedValues {
                 node_ids: vec![node.id.clone()],
+                discards_kept: has_kept,
                 ..SetUnsavedValues::default()
             };
             api.propose(actor.clone(), Op::SetUnsavedValues(op)).await?;
@@ -286,12 +337,7 @@ async fn approve(
                 .read(move |state| state.unsaved().has_saved_all(&held))
                 .await?
         {
-            return Err(refuse(format!(
-                "node {} may have the only copy of some secret or config values",
-                node.id
-            ))
-            .hint("run `waxseal node returns` to see how to save them")
-            .into());
+            return Err(has_only_copy(&node.id));
         }
         discard().await?;
         api.propose(actor, readmit).await?;
@@ -301,6 +347,9 @@ async fn approve(
             addr: node.status().addr.clone(),
         };
         return Ok(respond::ok(&approved)?);
+    }
+    if has_kept && pending.is_none() {
+        return release_values(&api, actor, node.id.clone(), is_saved, &body).await;
     }
     let Some(pending) = pending else {
         return Err(refuse(format!("node {} is not waiting to rejoin", node.id))
@@ -346,6 +395,42 @@ async fn approve(
     Ok(respond::ok(&approved)?)
 }
 
+/// Releases or discards the kept values of a node that isn't waiting.
+async fn release_values(
+    api: &ApiState,
+    actor: Actor,
+    node_id: String,
+    is_saved: bool,
+    body: &ApproveRequest,
+) -> Result<Response, Problem> {
+    let node_ids = vec![node_id.clone()];
+    let op = if body.discard_unsaved {
+        Op::SetUnsavedValues(SetUnsavedValues {
+            node_ids,
+            discards_kept: true,
+            ..SetUnsavedValues::default()
+        })
+    } else if is_saved {
+        Op::ApproveRestored(ApproveRestored { node_ids })
+    } else {
+        return Err(has_only_copy(&node_id));
+    };
+    api.propose(actor, op).await?;
+    let approved = Approval {
+        node_id,
+        key: String::new(),
+        addr: String::new(),
+    };
+    Ok(respond::ok(&approved)?)
+}
+
+fn has_only_copy(node_id: &str) -> Problem {
+    let text = format!("node {node_id} may have the only copy of some secret or config values");
+    ApiError::rpc(Code::FailedPrecondition, text)
+        .hint("run `waxseal node returns` to see how to save them")
+        .into()
+}
+
 async fn approve_restored(
     State(api): State<ApiState>,
     Caller(actor): Caller,
@@ -355,7 +440,13 @@ async fn approve_restored(
         let nodes = state
             .nodes()
             .filter(|node| !rejoin::has_unverified_key(node, &now))
-            .filter(|node| awaits_approval(node) || state.unsaved().has_saved_all(node));
+            .filter(|node| {
+                let unsaved = state.unsaved();
+                let mut kept = unsaved.kept_by(&node.id).iter();
+                awaits_approval(node)
+                    || unsaved.has_saved_all(node)
+                    || kept.any(|value| unsaved.has_saved(&node.id, value))
+            });
         nodes.map(|node| node.id.clone()).collect::<Vec<_>>()
     };
     let node_ids = api.read(waiting).await?;

@@ -30,17 +30,25 @@ pub struct ReturningNode {
     /// True if the node awaits approval after a restore, and can't report its tasks' values.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub cannot_report_values: bool,
-    /// The secret and config values that must be saved or discarded before the node can rejoin.
+    /// The secret and config values that must be saved or discarded.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub unsaved_values: Vec<UnsavedValue>,
     /// True if `unsaved_values` may be incomplete.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub has_unlisted_values: bool,
+    /// True if `unsaved_values` doesn't keep the node waiting, because no running task is at risk.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub may_rejoin: bool,
 }
 
 impl ReturningNode {
     /// Returns true if the node's values prevent it from rejoining.
     pub fn is_blocked(&self) -> bool {
+        self.has_values() && !self.may_rejoin
+    }
+
+    /// Returns true if the node has reported values that the managers lost in a recovery.
+    pub fn has_values(&self) -> bool {
         !self.unsaved_values.is_empty() || self.has_unlisted_values
     }
 
@@ -50,7 +58,7 @@ impl ReturningNode {
     }
 }
 
-/// A secret or config value that the managers lost in a recovery, and that a running task has.
+/// A secret or config value that the managers lost in a recovery, and that a node had.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct UnsavedValue {
@@ -74,8 +82,11 @@ pub struct UnsavedValue {
     pub is_verifiable: bool,
     /// True if the cluster now has the value. It stays in the list until the node is approved.
     pub is_saved: bool,
-    /// True if the task has exited, so that the value can no longer be copied.
+    /// True if neither the task nor the node's daemon has the value, so that it can't be copied.
     pub is_gone: bool,
+    /// True if the node's daemon has the value in memory, even if the task has exited.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_kept: bool,
     /// If the value is saved but isn't current, the number of the version that has it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub earlier_version: Option<u64>,
@@ -121,6 +132,19 @@ pub struct TaskFile {
     pub started: u64,
     /// The ID of the file check that the managers ordered after a recovery, or 0.
     pub check: u64,
+    /// Present if the daemon has kept the value since a recovery. `pid` is then the daemon's.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub in_memory: Option<DaemonFile>,
+}
+
+/// A file in the daemon's memory, which only root on the same host can read.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct DaemonFile {
+    /// The number of the daemon's file descriptor.
+    pub descriptor: u32,
+    /// The file's inode number.
+    pub inode: u64,
 }
 
 /// A node's request to rejoin.

@@ -23,6 +23,7 @@ use crate::{
     floor,
     random::random,
     session::{
+        kept_values::KeptValues,
         managers::MANAGER_LIMIT,
         managers::{ManagerAddress, RecentFailures},
         node_description::HostFacts,
@@ -79,6 +80,7 @@ pub(crate) struct AgentContext {
     pub(crate) reports: Arc<Reports>,
     /// All assigned tasks, both native and container. `None` until a manager sends assignments.
     pub(crate) assigned: watch::Sender<Option<AssignedSet>>,
+    pub(crate) kept: Mutex<KeptValues>,
     /// The state that the latest assignments came from.
     pub(crate) seen: Mutex<Option<StatePosition>>,
     /// Held while the floor is changed or saved.
@@ -129,6 +131,7 @@ impl AgentContext {
             }),
             reports: Arc::default(),
             assigned: watch::Sender::default(),
+            kept: Mutex::default(),
             seen: Mutex::default(),
             floor_turn: Default::default(),
             floor_changes: watch::Sender::default(),

@@ -72,6 +72,7 @@ impl State {
         new.key_change_unacknowledged = unlock_key::is_unacknowledged(Some(old), &new);
         new.history_gap = old.history_gap;
         new.leaderships.clone_from(&old.leaderships);
+        new.kept_values.clone_from(&old.kept_values);
         new.key_ledger.clone_from(&old.key_ledger);
         new.takeover.clone_from(&old.takeover);
         new.trust_history = history::after_change(old, &new);

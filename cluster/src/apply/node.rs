@@ -185,13 +185,14 @@ impl State {
     ) -> Vec<Change> {
         self.forget_requests(&node.id);
         self.free_use(&node.id);
+        let lost = self.lose_values_of(node);
         let removed = self.set_node(&node.id, None);
         self.bans.insert(Ban {
             node_id: node.id.clone(),
             expires_at: ban_end
                 .map(|end| node.certified_until.map_or(end, |until| later(end, until))),
         });
-        vec![removed]
+        [removed].into_iter().chain(lost).collect()
     }
 
     /// Marks a node's tasks as orphaned, since no node will report on them again.

@@ -117,6 +117,7 @@ impl State {
         }
         // 3. Update the cluster object.
         let mut cluster = Cluster::clone(&old);
+        cluster.kept_values = self.unsaved().kept().to_vec();
         cluster.incarnation = next_incarnation(&old, &stamp.time);
         cluster.history_gap = Some(self.next_history_gap(stamp.time));
         cluster.restoration = Some(Restoration {
@@ -196,7 +197,16 @@ impl State {
 
     pub(super) fn set_unsaved_values(&mut self, op: &SetUnsavedValues, stamp: &Stamp) -> Effect {
         let ids: BTreeSet<_> = op.node_ids.iter().collect();
-        self.change_nodes(ids, stamp, |node| {
+        let mut changes = Vec::new();
+        for &id in &ids {
+            if let Some(node) = self.node(id).cloned() {
+                changes.extend(self.keep_values(&node, &op.kept));
+            }
+            if op.discards_kept {
+                changes.extend(self.release_values(|_, node_id, _| node_id == id));
+            }
+        }
+        let mut effect = self.change_nodes(ids, stamp, |node| {
             let was_blocked = node.is_blocked();
             let held = node.unsaved_values.as_mut()?;
             held.values.clone_from(&op.values);
@@ -207,7 +217,9 @@ impl State {
                 node.restored.get_or_insert_default().approved_at = Some(stamp.time);
             }
             Some(())
-        })
+        });
+        effect.changes.extend(changes);
+        effect
     }
 
     /// Readmits nodes whose records were restored from a backup, or whose values have been saved.
@@ -222,7 +234,10 @@ impl State {
             self.node(id)
                 .is_some_and(|node| self.unsaved().has_saved_all(node))
         });
-        Ok(self.change_nodes(ids, stamp, |node| {
+        let released = self.release_values(|unsaved, node_id, value| {
+            op.node_ids.iter().any(|id| id == node_id) && unsaved.has_saved(node_id, value)
+        });
+        let mut effect = self.change_nodes(ids, stamp, |node| {
             let is_saved = saved.contains(&node.id);
             if let Some(held) = node.unsaved_values.as_mut().filter(|_| is_saved) {
                 held.is_approved = true;
@@ -233,7 +248,9 @@ impl State {
                 None => return None,
             }
             Some(())
-        }))
+        });
+        effect.changes.extend(released);
+        Ok(effect)
     }
 }
 

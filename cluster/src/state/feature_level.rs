@@ -205,6 +205,9 @@ impl Op {
             }
             Op::MarkUnread(_) => (RELEASE_0_6_LEVEL, "replacing tasks that don't read a value"),
             Op::ChangeVersions(op) => op.required_level(),
+            Op::SetUnsavedValues(op) if op.discards_kept || !op.kept.is_empty() => {
+                (RELEASE_0_6_LEVEL, "keeping a node's unsaved values")
+            }
             Op::SetUnsavedValues(_) => (SAFE_SECRETS_LEVEL, "checking a node's unsaved values"),
             Op::OrderVersions(_) => (VERSIONS_LEVEL, "changing the data of a secret or config"),
             Op::NoteUnlockShares(_) => (UNLOCK_LEVEL, "splitting the unlock key"),

@@ -30,6 +30,7 @@
 
 mod choice;
 mod gap;
+mod kept;
 mod lifetimes;
 mod node;
 mod orders;

@@ -2,7 +2,8 @@
 //!
 //! A node lists its tasks' values whenever it asks for a session. Its first session after a
 //! recovery would stop every task that the managers don't know, so that session has to wait until
-//! an operator has saved or discarded the lost values.
+//! an operator has saved or discarded the lost values. If the session wouldn't stop a task with
+//! such a value, the node rejoins and [keeps](super::kept) the values instead.
 //!
 //! A node must not be able to test guesses at a value. The leader's response therefore doesn't
 //! reveal whether a digest matches, unless the node would receive that value anyway. Only operators
@@ -19,12 +20,14 @@ use waxseal_secrets::Kind;
 use super::{Supplied, wanted_version};
 use crate::{
     PayloadId, State, VARIABLES_LEVEL, is_final,
-    objects::{HeldValue, HeldValues, Node, Secret, TaskState, timestamps::micros},
+    objects::{
+        HeldValue, HeldValues, Node, Secret, SetUnsavedValues, TaskState, timestamps::micros,
+    },
     observed_state, reported_feature_level,
 };
 
 /// Maximum size of the list in a node's record, which is enough for about 1,000 values.
-const MAX_RECORDED_BYTES: usize = 256 * 1024;
+pub(super) const MAX_RECORDED_BYTES: usize = 256 * 1024;
 /// Maximum length of each string that a node supplies. This is the kernel's limit for a path.
 const MAX_TEXT_BYTES: usize = 4096;
 
@@ -112,7 +115,7 @@ impl HeldValue {
 /// The rules for values that a recovery has lost, applied to one state.
 #[derive(Clone, Copy)]
 pub struct UnsavedValues<'a> {
-    state: &'a State,
+    pub(super) state: &'a State,
 }
 
 impl State {
@@ -123,8 +126,13 @@ impl State {
 }
 
 impl<'a> UnsavedValues<'a> {
-    /// Returns the part of a node's report that keeps the node from rejoining.
-    pub fn unsaved_values(self, node: &Node, mut report: HeldValues) -> HeldValues {
+    /// Decides what the leader records about a node's report. The node may rejoin if the result has
+    /// no `values` and isn't partial.
+    pub fn unsaved_values(self, node: &Node, mut report: HeldValues) -> SetUnsavedValues {
+        let mut op = SetUnsavedValues {
+            node_ids: vec![node.id.clone()],
+            ..SetUnsavedValues::default()
+        };
         let recorded = node.values_at_risk().iter();
         let mut recorded: BTreeMap<_, _> = recorded
             .map(|value| ((value.object_id.clone(), value.version), value))
@@ -132,6 +140,11 @@ impl<'a> UnsavedValues<'a> {
         let mut has_new_value = false;
         report.values.retain_mut(|held| {
             held.shorten();
+            // The node doesn't have the value, but it reports that one of its tasks did.
+            held.is_gone = held.is_detached && held.digest.is_empty();
+            if held.is_detached && !self.state.enforces_versions() {
+                return false;
+            }
             let known = recorded.remove(&(held.object_id.clone(), held.version));
             if !self.is_lost(&node.id, held)
                 || self.knows_name(&node.id, held) && self.is_covered_by_source(&node.id, held)
@@ -147,30 +160,35 @@ impl<'a> UnsavedValues<'a> {
             has_new_value |= known.is_none_or(|value| value.digest != held.digest);
             true
         });
+        // Keep the missing values in the list, so that they don't appear to have been saved.
+        let gone = recorded.into_values().map(|value| HeldValue {
+            is_gone: value.is_gone || !report.is_partial,
+            ..value.clone()
+        });
+        let gone: Vec<_> = gone.collect();
+        if !has_new_value && !report.is_partial && self.is_released(node) {
+            return op;
+        }
         // A task that keeps running isn't a reason to block the node. If it is blocked anyway,
         // the operator gets one complete list.
         let may_rejoin = if node.is_blocked() {
-            !has_new_value && self.is_released(node)
+            report.values.iter().all(|value| value.is_detached)
         } else {
             self.keeps_tasks_running(&node.id, &report.values)
         };
-        if may_rejoin && !report.is_partial {
-            return HeldValues::default();
-        }
-        // A node can rejoin if all of its listed values are gone. If it must still wait, keep the
-        // missing values in the list so that they don't appear to have been saved.
-        if !report.is_clear() {
-            let gone = recorded.into_values().map(|value| HeldValue {
-                is_gone: value.is_gone || !report.is_partial,
-                ..value.clone()
-            });
-            report.values.extend(gone);
+        report.values.extend(gone);
+        if may_rejoin
+            && !report.is_partial
+            && let Some(kept) = self.to_keep(node, report.values.iter().cloned())
+        {
+            return SetUnsavedValues { kept, ..op };
         }
         report.truncate(MAX_RECORDED_BYTES);
         (report.values).sort_by_cached_key(|value| {
             (value.name.clone(), value.version, value.object_id.clone())
         });
-        report
+        (op.values, op.is_partial) = (report.values, report.is_partial);
+        op
     }
 
     /// Returns true if a node is blocked, but the managers now have all of its values.
@@ -187,7 +205,12 @@ impl<'a> UnsavedValues<'a> {
 
     /// Returns true if the managers have a value that a node reported. Don't tell the node.
     pub fn has_saved(self, node_id: &str, held: &HeldValue) -> bool {
-        !self.is_lost(node_id, held)
+        // A later version can reuse the number of a value that is known to be lost.
+        let is_kept = || {
+            let mut kept = self.kept_by(node_id).iter();
+            kept.any(|it| (&it.object_id, it.version) == (&held.object_id, held.version))
+        };
+        !self.is_lost(node_id, held) && !is_kept()
             || self.is_covered_by_source(node_id, held)
             || self.saved_version(held).is_some()
             || self.has_retained(held)
@@ -217,7 +240,7 @@ impl<'a> UnsavedValues<'a> {
 
     /// Returns true if a session wouldn't stop any of the node's tasks that have these values.
     pub fn keeps_tasks_running(self, node_id: &str, values: &[HeldValue]) -> bool {
-        values.iter().all(|held| {
+        values.iter().filter(|held| !held.is_detached).all(|held| {
             self.state.task(&held.task_id).is_some_and(|task| {
                 task.node_id == node_id
                     && task.desired_state() < TaskState::Shutdown
@@ -235,19 +258,18 @@ impl<'a> UnsavedValues<'a> {
                 == Supplied::Unchanged
     }
 
-    /// Returns the unsaved values of this secret or config that prevent nodes from rejoining.
+    /// Returns the unsaved values of this secret or config that nodes have reported.
     pub(crate) fn values_to_save(
         self,
         object: PayloadId<'_>,
     ) -> impl Iterator<Item = &'a HeldValue> {
         let held = self.state.nodes().flat_map(|node| node.values_at_risk());
-        held.filter(move |value| {
-            value.kind() == object.kind
-                && self.state.payload_id(object.kind, &value.name) == Some(object.id)
-        })
+        let kept = self.kept().iter().flat_map(|it| &it.values);
+        held.chain(kept)
+            .filter(move |value| self.is_named_like(value, object))
     }
 
-    fn is_after_recovery(self, node_id: &str, time: Option<Timestamp>) -> bool {
+    pub(super) fn is_after_recovery(self, node_id: &str, time: Option<Timestamp>) -> bool {
         let since = self
             .state
             .node(node_id)
@@ -271,7 +293,7 @@ impl<'a> UnsavedValues<'a> {
     }
 
     /// Returns true if the recovery may have lost a version. This doesn't look at its digest.
-    fn is_lost(self, node_id: &str, held: &HeldValue) -> bool {
+    pub fn is_lost(self, node_id: &str, held: &HeldValue) -> bool {
         // A manager that starts from a copy can reuse a lost version's number.
         let history = self
             .state
@@ -291,7 +313,7 @@ impl<'a> UnsavedValues<'a> {
 
     /// Returns true if one of the node's recorded tasks uses the object with this value's name.
     /// The node must not learn whether any other name exists.
-    fn knows_name(self, node_id: &str, held: &HeldValue) -> bool {
+    pub(super) fn knows_name(self, node_id: &str, held: &HeldValue) -> bool {
         self.state
             .payload_id(held.kind(), &held.name)
             .is_some_and(|id| {

@@ -7,8 +7,8 @@ use proptest::{collection, prelude::*, test_runner::RngSeed};
 use crate::{
     State,
     objects::{
-        ApproveRestored, ChangeVersions, HeldValue, HeldValues, Node, RemoveSecret,
-        SetUnsavedValues, VersionChange, command::Op, version_change::Change,
+        ApproveRestored, ChangeVersions, HeldValue, HeldValues, Node, RemoveNode, RemoveSecret,
+        SetUnsavedValues, TaskState, VersionChange, command::Op, version_change::Change,
     },
     testing::*,
 };
@@ -71,13 +71,13 @@ fn connect(state: &mut State, values: Vec<HeldValue>, is_partial: bool) -> HeldV
         is_partial,
         ..HeldValues::default()
     };
-    let unsaved = state
+    let op = state
         .unsaved()
         .unsaved_values(state.node("w1").unwrap(), report);
-    let op = SetUnsavedValues {
-        node_ids: vec!["w1".to_owned()],
-        values: unsaved.values.clone(),
-        is_partial: unsaved.is_partial,
+    let unsaved = HeldValues {
+        values: op.values.clone(),
+        is_partial: op.is_partial,
+        ..HeldValues::default()
     };
     run(state, Op::SetUnsavedValues(op)).unwrap();
     unsaved
@@ -235,4 +235,110 @@ fn a_node_waits_whether_or_not_a_name_exists() {
             name == "missing"
         );
     }
+}
+
+/// Returns a newer value of the secret that the task on `w1` uses.
+fn newer() -> HeldValue {
+    HeldValue {
+        object_id: "s1".to_owned(),
+        version: 2,
+        task_id: "t1".to_owned(),
+        ..held("db", b"newer")
+    }
+}
+
+fn change(state: &mut State, object_id: &str, change: Change, keep_newer: bool) {
+    let changes = vec![VersionChange {
+        object_id: object_id.to_owned(),
+        change: Some(change),
+        keep_newer,
+        ..VersionChange::default()
+    }];
+    let digest_key = vec![1; 32];
+    let op = ChangeVersions {
+        changes,
+        digest_key,
+    };
+    run(state, Op::ChangeVersions(op)).unwrap();
+}
+
+/// Returns whether each of the kept values of `w1` is gone.
+fn kept(state: &State) -> Vec<bool> {
+    let kept = state.unsaved().kept_by("w1").iter();
+    kept.map(|value| value.is_gone).collect()
+}
+
+#[test]
+fn a_kept_value_stays_until_it_is_saved_or_overwritten() {
+    for (last, keep_newer) in [
+        (Change::Data(b"newer".to_vec()), true),
+        (Change::Data(b"other".to_vec()), false),
+        (Change::Rollback(1), false),
+    ] {
+        let mut state = recovered();
+        assert!(connect(&mut state, vec![newer()], false).is_clear());
+        run(&mut state, report("w1", "t1", TaskState::Failed)).unwrap();
+        // This version reuses the lost value's number.
+        change(&mut state, "s1", Change::Data(b"wrong".to_vec()), true);
+        run(&mut state, create_secret("s2", "other", b"x")).unwrap();
+        change(&mut state, "s2", Change::Data(b"newer".to_vec()), false);
+        approve(&mut state);
+        assert_eq!(kept(&state), [false]);
+        change(&mut state, "s1", last, keep_newer);
+        assert!(state.unsaved().kept().is_empty());
+    }
+}
+
+#[test]
+fn a_node_learns_about_a_match_with_another_secret_only_through_an_approval() {
+    let mut state = recovered();
+    run(&mut state, create_secret("s2", "other", b"x")).unwrap();
+    let guess = HeldValue {
+        is_detached: true,
+        ..held("other", b"guess")
+    };
+    assert!(connect(&mut state, vec![guess], false).is_clear());
+    change(&mut state, "s2", Change::Data(b"guess".to_vec()), false);
+    assert_eq!(kept(&state), [false]);
+    approve(&mut state);
+    assert!(state.unsaved().kept().is_empty());
+}
+
+#[test]
+fn a_lost_value_stays_recorded_until_it_is_discarded() {
+    for is_removed in [false, true] {
+        let mut state = recovered();
+        assert!(!connect(&mut state, vec![held("lost", b"x")], false).is_clear());
+        if is_removed {
+            let op = RemoveNode {
+                node_id: "w1".to_owned(),
+                force: true,
+                ..RemoveNode::default()
+            };
+            run(&mut state, Op::RemoveNode(op)).unwrap();
+        } else {
+            assert!(connect(&mut state, Vec::new(), false).is_clear());
+        }
+        approve(&mut state);
+        assert_eq!(kept(&state), [true]);
+        let discard = SetUnsavedValues {
+            node_ids: vec!["w1".to_owned()],
+            discards_kept: true,
+            ..SetUnsavedValues::default()
+        };
+        run(&mut state, Op::SetUnsavedValues(discard)).unwrap();
+        assert!(state.unsaved().kept().is_empty());
+    }
+}
+
+#[test]
+fn a_node_with_too_many_values_to_keep_waits() {
+    let values = (0..100).map(|number| HeldValue {
+        path: "/long".repeat(800),
+        is_detached: true,
+        ..held(&format!("n{number}"), b"x")
+    });
+    let mut state = recovered();
+    assert!(connect(&mut state, values.collect(), false).is_partial);
+    assert!(state.unsaved().kept().is_empty());
 }

@@ -849,6 +849,10 @@ pub struct SessionMessage {
     pub trust_floor: ::core::option::Option<::waxseal_cluster::objects::TrustLink>,
     #[prost(bool, tag = "155")]
     pub is_released: bool,
+    /// The values that the node must keep in memory, because the managers lost them in a recovery.
+    /// Only the object IDs and versions are set.
+    #[prost(message, repeated, tag = "470")]
+    pub kept_values: ::prost::alloc::vec::Vec<::waxseal_cluster::objects::HeldValue>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Peer {

@@ -18,7 +18,7 @@ use waxseal_api::{
 };
 use waxseal_api_types::{
     addresses::{AddressRequest, NodeAddresses},
-    nodes::{RejoinProgress, TaskFile, TaskFiles},
+    nodes::{DaemonFile, RejoinProgress, TaskFile, TaskFiles},
 };
 use waxseal_async_impl::async_impl;
 use waxseal_ca::{JoinToken, rotation::UnsignedRoot};
@@ -215,12 +215,13 @@ impl NodeControl for DaemonCluster {
             object_id: file.value.object_id,
             is_config: file.value.is_config,
             version: file.value.version,
-            is_template: file.value.is_template,
+            is_template: file.value.is_template && file.in_memory.is_none(),
             task: file.value.task_name,
             path: file.value.path,
             pid: file.value.pid,
             started: file.started,
             check: file.check,
+            in_memory: (file.in_memory).map(|(descriptor, inode)| DaemonFile { descriptor, inode }),
         });
         Ok(TaskFiles {
             node_id: self.0.local_node().node_id,

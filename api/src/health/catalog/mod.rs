@@ -377,7 +377,7 @@ pub(super) fn entry(code: Code) -> Entry {
             "review the credentials, replace the join tokens, and then run waxseal swarm \
              dismiss-recovery"),
         Code::TaskHasNewerData => (Critical, Admin, "node returns", "A task has newer data",
-            "save the task's value as a new version before the task restarts"),
+            "save the task's value as a new version, or discard it"),
         Code::RootRotationWaiting => (Warning, Admin, "ca status", "A root rotation is in progress",
             "start or remove the nodes that haven't renewed their certificates; waxseal ca status \
              lists them"),

@@ -23,7 +23,7 @@ use waxseal_mount::start_time;
 use waxseal_secrets::{Kind, target_path};
 use waxseal_wire::{assignments::AssignedSet, limits::SERVER_MESSAGE_LIMIT};
 
-use crate::context::AgentContext;
+use crate::{context::AgentContext, status::SessionStatus};
 
 const FILE: &str = "held-values.pb";
 /// Extension of the temporary file. A leftover file means that the last update didn't finish.
@@ -43,13 +43,12 @@ pub(super) async fn report(context: &AgentContext, is_blocked: bool) -> HeldValu
     if let Some(gate) = context.containers.gate.as_ref().filter(|_| is_blocked) {
         let engine = DockerSocket::new(gate.socket());
         if let Ok(Ok(running)) = timeout(ENGINE_TIMEOUT, engine.running_tasks()).await {
-            values.retain(|value| !value.is_container || running.contains_key(&value.task_id));
+            for value in values.iter_mut().filter(|value| value.is_container) {
+                value.is_detached |= !running.contains_key(&value.task_id);
+            }
         }
     }
-    values.sort_by_cached_key(|value| Reverse(task_state(context, value)));
-    let mut seen = BTreeSet::new();
-    values.retain(|value| seen.insert((value.object_id.clone(), value.version)));
-    for it in values {
+    for it in values.iter_mut() {
         if it.pid == 0 {
             it.pid = native_pid(context, &it.task_id);
         }
@@ -57,11 +56,36 @@ pub(super) async fn report(context: &AgentContext, is_blocked: bool) -> HeldValu
             (set.as_ref()).and_then(|set| set.payload(it.kind(), &it.object_id, &it.task_id));
         it.digest = payload.map_or_else(Vec::new, |payload| HeldValue::digest_of(&payload.data));
     }
+    values.extend(context.kept.lock().values().cloned());
+    values.sort_by_cached_key(|value| (value.is_detached, Reverse(task_state(context, value))));
+    let mut seen = BTreeSet::new();
+    values.retain(|value| seen.insert(value.key()));
     report.truncate(SERVER_MESSAGE_LIMIT / 2);
     report
 }
 
-/// A secret or config file in a running task.
+/// Keeps the assigned values that the managers list. Call this before new assignments arrive.
+pub(super) fn keep_listed(context: &AgentContext, listed: &[HeldValue]) {
+    if !listed.is_empty() {
+        keep_assigned(context, |_| true);
+    }
+    context.kept.lock().retain(listed);
+}
+
+fn keep_assigned(context: &AgentContext, is_wanted: impl Fn(&HeldValue) -> bool) {
+    let Some(set) = context.assigned.borrow().clone() else {
+        return;
+    };
+    let values = current(context, Some(&set)).values;
+    let mut kept = context.kept.lock();
+    for value in values.into_iter().filter(is_wanted) {
+        if let Some(payload) = set.payload(value.kind(), &value.object_id, &value.task_id) {
+            kept.insert(value, payload);
+        }
+    }
+}
+
+/// A secret or config file in a running task, or in the daemon's memory.
 pub struct RunningFile {
     /// The value that the task was given. Its `pid` is 0 if the task's container is paused.
     pub value: HeldValue,
@@ -69,16 +93,21 @@ pub struct RunningFile {
     pub started: u64,
     /// The ID of the file check that the managers ordered after a recovery, or 0.
     pub check: u64,
+    /// The descriptor and inode numbers of the daemon's own copy, if this isn't a task's file.
+    pub in_memory: Option<(u32, u64)>,
 }
 
-/// Lists the files of all running tasks, and whether the list may be incomplete.
+/// Lists the files of all running tasks and the kept values, and whether the list may be incomplete.
 pub(crate) async fn running_files(
     context: &AgentContext,
 ) -> Result<(Vec<RunningFile>, bool), EngineCallError> {
     let set = context.assigned.borrow().clone();
     let HeldValues {
-        values, is_partial, ..
+        mut values,
+        mut is_partial,
+        ..
     } = current(context, set.as_ref());
+    values.retain(|value| !value.is_detached);
     let mut containers = BTreeMap::new();
     if let Some(gate) = &context.containers.gate
         && values.iter().any(|value| value.is_container)
@@ -103,19 +132,45 @@ pub(crate) async fn running_files(
             value,
             started: start_time(pid).unwrap_or(0),
             check: task.map_or(0, |task| task.contents().check),
+            in_memory: None,
+        });
+    }
+    // The next session drops these values again, unless the managers lack them.
+    if !matches!(
+        context.status.borrow().session,
+        SessionStatus::Registered { .. }
+    ) {
+        let in_files: BTreeSet<_> = files.iter().map(|file| file.value.key()).collect();
+        keep_assigned(context, |it| {
+            it.is_template || !in_files.contains(&it.key())
+        });
+    }
+    let pid = std::process::id();
+    for kept in context.kept.lock().files() {
+        let Ok((value, location)) = kept else {
+            is_partial = true;
+            continue;
+        };
+        files.push(RunningFile {
+            value: HeldValue { pid, ..value },
+            started: start_time(pid).unwrap_or(0),
+            check: 0,
+            in_memory: Some(location),
         });
     }
     let has_adopted = context.has_adopted.load(Ordering::Acquire);
     Ok((files, is_partial || !has_adopted))
 }
 
-/// Lists the values of the tasks that haven't finished. Without assignments, uses the saved list.
+/// Lists the values of the assigned tasks. Without assignments, uses the saved list.
 fn current(context: &AgentContext, set: Option<&AssignedSet>) -> HeldValues {
     let mut held = match set {
         Some(set) => list(context, set),
         None => load(&context.identities.exec_root_file(FILE)),
     };
-    (held.values).retain(|value| task_state(context, value) <= Some(TaskState::Running));
+    for value in &mut held.values {
+        value.is_detached |= task_state(context, value) > Some(TaskState::Running);
+    }
     held
 }
 
@@ -161,11 +216,7 @@ pub(super) fn save(context: &AgentContext, set: &AssignedSet, saved: &mut Option
 
 /// Lists the newest tasks' values first, because the managers are most likely to lack those.
 fn list(context: &AgentContext, set: &AssignedSet) -> HeldValues {
-    // A task that is waiting for its turn to start has no files.
-    let tasks = (set.tasks.values()).filter(|task| task.desired_state() >= TaskState::Running);
-    let mut tasks: Vec<_> = tasks
-        .filter(|task| context.reports.state(task) <= TaskState::Running)
-        .collect();
+    let mut tasks: Vec<_> = set.tasks.values().collect();
     tasks.sort_by_key(|task| Reverse(task.meta().created_at.map(|at| at.seconds)));
     let values = tasks.into_iter().flat_map(|task| {
         files_of(task).filter_map(move |(kind, id, name, file)| {
@@ -181,6 +232,9 @@ fn list(context: &AgentContext, set: &AssignedSet) -> HeldValues {
                 pid: native_pid(context, &task.id),
                 digest: Vec::new(),
                 is_gone: false,
+                // A task that is waiting for its turn to start has no files.
+                is_detached: task.desired_state() < TaskState::Running
+                    || context.reports.state(task) > TaskState::Running,
                 is_from_source: payload.is_from_source,
                 is_container: context.containers.is_container(task),
                 is_config: kind == Kind::Config,

@@ -84,6 +84,7 @@ async fn follow_message(
     channel: &ManagerChannel,
     message: &mut SessionMessage,
 ) {
+    context.kept.lock().retain(&message.kept_values);
     let is_used = context.containers.follow(message);
     set_ignored(context, IGNORED_KEYS, !is_used);
     follow_issuers(context, message).await;

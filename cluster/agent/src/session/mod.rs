@@ -8,6 +8,7 @@
 mod adopt;
 mod end;
 pub(crate) mod held_values;
+pub(crate) mod kept_values;
 mod logs;
 pub(crate) mod managers;
 mod messages;
@@ -123,6 +124,7 @@ impl SessionLoop {
             .await
             .inspect_err(|_| context.recent_failures().failed(&manager.address))?;
         info!(manager = %manager.address, session = %first.session_id, "session registered");
+        held_values::keep_listed(&context, &first.kept_values);
         self.session_id.clone_from(&first.session_id);
         self.backoff.reset();
         self.failures = 0;
@@ -298,6 +300,7 @@ impl SessionLoop {
 
     /// Stops all tasks. Returns false if there were none.
     fn end_all_tasks(&self) -> bool {
+        self.context.kept.lock().retain(&[]);
         self.context
             .assigned
             .send_replace(Some(AssignedSet::default()));

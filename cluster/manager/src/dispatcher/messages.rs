@@ -22,7 +22,7 @@ use tonic::Status;
 use waxseal_ca::PublicKeyDigest;
 use waxseal_cluster::{
     RELEASE_0_5_LEVEL, issuer_rules,
-    objects::{Node, TrustLink},
+    objects::{HeldValue, Node, TrustLink},
     reported_feature_level, runs_containers,
     trust::{floor, history},
 };
@@ -280,6 +280,14 @@ fn session_message(
             }),
             trust_floor: floor::published(state),
             is_released: floor::is_released(state),
+            kept_values: (state.unsaved().kept_by(&stored.id).iter())
+                .filter(|value| !value.is_gone)
+                .map(|value| HeldValue {
+                    object_id: value.object_id.clone(),
+                    version: value.version,
+                    ..HeldValue::default()
+                })
+                .collect(),
         };
         networks.complete(state, stored, &mut message);
         Some(message)

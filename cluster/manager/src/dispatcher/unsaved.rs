@@ -1,21 +1,16 @@
 //! Prevents a node from rejoining after a recovery while its tasks have the only copy of a secret
 //! or config value. Its first session would stop every task that the managers don't know.
 
-use std::collections::BTreeSet;
-
 use tonic::Status;
 use waxseal_cluster::{
     State, VARIABLES_LEVEL,
-    objects::{HeldValue, HeldValues, Node, RequireValueCheck, SetUnsavedValues, command::Op},
+    objects::{HeldValues, RequireValueCheck, SetUnsavedValues, command::Op},
     trust::admission::Blocker,
 };
 use waxseal_wire::swarmkit::SessionRequest;
 
 use super::service::Dispatcher;
 use crate::authorize::blocker_status;
-
-/// Maximum length of a name from a node in the log.
-const MAX_LOGGED_BYTES: usize = 256;
 
 /// Records which of a node's values are at risk, and fails if there are any.
 pub(super) async fn check(
@@ -30,8 +25,12 @@ pub(super) async fn check(
         ..HeldValues::default()
     };
     let must_wait = |state: &State| {
+        let unsaved = state.unsaved();
         state.feature_level() >= VARIABLES_LEVEL
-            && (held.is_partial || !state.unsaved().keeps_tasks_running(node_id, &held.values))
+            && (held.is_partial
+                || !unsaved.keeps_tasks_running(node_id, &held.values)
+                || state.enforces_versions()
+                    && held.values.iter().any(|it| unsaved.is_lost(node_id, it)))
     };
     if !dispatcher.pending_recoveries.is_empty() && core.read(must_wait) {
         return Err(Status::unavailable(
@@ -58,48 +57,40 @@ pub(super) async fn check(
     }
     let checked = core.read(|state| {
         let node = state.node(node_id)?;
-        let recorded = node.unsaved_values.as_ref()?;
-        if !held.is_partial {
-            log_lost_values(node, &held.values);
-        }
-        let unsaved = state.unsaved().unsaved_values(node, held);
-        let is_recorded = unsaved.values == recorded.values
-            && unsaved.is_partial == recorded.is_partial
+        let gone = state.unsaved().newly_gone(node_id, &held);
+        let Some(recorded) = &node.unsaved_values else {
+            let op = SetUnsavedValues {
+                node_ids: vec![node_id.to_owned()],
+                kept: gone,
+                ..SetUnsavedValues::default()
+            };
+            return (!op.kept.is_empty()).then_some((op, false, false));
+        };
+        let mut op = state.unsaved().unsaved_values(node, held);
+        // A session makes the node drop every value that isn't recorded.
+        let must_record = node.is_blocked() || !op.kept.is_empty();
+        op.kept.extend(gone);
+        let is_recorded = op.values == recorded.values
+            && op.is_partial == recorded.is_partial
+            && op.kept.is_empty()
             && !recorded.is_approved;
-        Some((unsaved, is_recorded, node.is_blocked()))
+        Some((op, is_recorded, must_record))
     });
-    let Some((unsaved, is_recorded, was_blocked)) = checked else {
+    let Some((op, is_recorded, must_record)) = checked else {
         return Ok(());
     };
-    let is_safe = unsaved.is_clear();
-    if is_safe || !is_recorded {
-        let op = Op::SetUnsavedValues(SetUnsavedValues {
-            node_ids: vec![node_id.to_owned()],
-            values: unsaved.values,
-            is_partial: unsaved.is_partial,
-        });
-        if let Err(error) = core.propose_as("dispatcher", op).await
-            && was_blocked
-        {
-            return Err(Status::unavailable(error.to_string()));
-        }
+    let is_safe = op.values.is_empty() && !op.is_partial;
+    if (is_safe || !is_recorded)
+        && let Err(error) = core
+            .propose_as("dispatcher", Op::SetUnsavedValues(op))
+            .await
+        && must_record
+    {
+        return Err(Status::unavailable(error.to_string()));
     }
     if is_safe {
         return Ok(());
     }
     sessions.record_blocked(node_id);
     Err(blocker_status(Blocker::UnsavedValues, node_id))
-}
-
-fn log_lost_values(node: &Node, held: &[HeldValue]) {
-    let held: BTreeSet<_> = held.iter().map(|it| (&it.object_id, it.version)).collect();
-    let recorded = node.values_at_risk().iter().filter(|it| !it.is_gone);
-    for it in recorded.filter(|it| !held.contains(&(&it.object_id, it.version))) {
-        let name = &it.name[..it.name.floor_char_boundary(MAX_LOGGED_BYTES)];
-        tracing::warn!(
-            node = %node.id, kind = %it.kind(), name = %name.escape_debug(), version = it.version,
-            "an exited task had a value that the managers lost in a recovery; if you have a copy, \
-             make sure that it's saved in the cluster"
-        );
-    }
 }

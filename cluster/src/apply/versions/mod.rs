@@ -75,11 +75,16 @@ impl State {
         let mut effect = Effect::default();
         for mut step in steps {
             effect.current_versions.push(step.history.current);
+            let id = step.object_id.clone();
+            let object = PayloadId::new(step.kind, &id);
+            let decided_at = self.history(object).and_then(|history| history.decided_at);
+            let is_decision = step.history.decided_at != decided_at;
             let change = match step.supplied.take() {
                 Some(data) => self.store_supplied(step, &data, &op.digest_key, stamp),
                 None => self.store_step(step, &op.digest_key, stamp),
             };
             effect.changes.extend(change);
+            (effect.changes).extend(self.release_values_of(object, is_decision));
         }
         Ok(effect)
     }

@@ -134,6 +134,11 @@ fn effect(kind: Option<Kind>, field: u32) -> Option<Effect> {
             "Docker can't update a secret or config, so the default for safe rollouts is dropped",
             "",
         ),
+        (Some(Cluster), 470) => Effect::Lost(
+            "kept-values",
+            "nodes drop the secret and config values that they have kept since a recovery",
+            "save them first; `waxseal node returns` shows how",
+        ),
         (Some(Cluster), 371) => Effect::Lost(
             "native-limit",
             "Docker has no native tasks, so the cluster's limit on them is dropped",

@@ -80,11 +80,10 @@ fn restore(name: &str, restarts: bool) -> Result<()> {
             prints(swarm.docker(), "service logs db", "PW=one;")?;
         }
         let [manager, worker] = [0, 1].map(|index| &swarm.managers.nodes[index]);
-        // Once the node has rejoined, the managers no longer know that they lack the value.
-        let flag = if restarts { " --unlisted pw" } else { "" };
+        // Even if the node has rejoined, the managers still know that they lack the value.
         manager
             .cli
-            .ok_line(&format!("node import-values {directory}/values{flag}"))?;
+            .ok_line(&format!("node import-values {directory}/values"))?;
         prints(&manager.docker, "service logs db", "PW=rotated-marker;")?;
         prints(&manager.docker, "service ls", "1/1")?;
         worker.docker.ok_line("swarm leave --force").map(drop)

@@ -5,6 +5,7 @@ mod defaults;
 mod deploy;
 mod evidence;
 mod inotify;
+mod kept;
 mod late_start;
 mod nginx;
 mod reads;

@@ -8,9 +8,12 @@ use std::{
 
 use rustix::fs::{FileType, fstat};
 use serde::{Deserialize, Serialize};
-use waxseal_api_types::{Base64, nodes::TaskFile};
+use waxseal_api_types::{
+    Base64,
+    nodes::{DaemonFile, TaskFile},
+};
 use waxseal_client::Client;
-use waxseal_mount::{RunningProcess, read_file};
+use waxseal_mount::{RunningProcess, read_file, read_memory_file};
 use zeroize::Zeroizing;
 
 use super::copy_file;
@@ -28,8 +31,9 @@ const READ_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Copy the secrets and configs of this node's running tasks to a file, after a recovery
 ///
-/// The file contains every value in plaintext. Pass it to `waxseal node import-values` on a
-/// manager, and then delete it. This command requires root and the daemon's main socket.
+/// The file also has the newer values that the daemon has kept from tasks that exited. It contains
+/// every value in plaintext. Pass it to `waxseal node import-values` on a manager, and then delete
+/// it. This command requires root and the daemon's main socket.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example: waxseal node export-values worker1.values")]
 pub(crate) struct Args {
@@ -125,6 +129,11 @@ fn read(file: &TaskFile) -> Result<Base64, String> {
     }
     let process = RunningProcess::open_started(file.pid, file.started);
     let process = process.map_err(|_| "the task isn't running on this host")?;
+    if let Some(DaemonFile { descriptor, inode }) = file.in_memory {
+        let data = read_memory_file(file.pid, descriptor, inode);
+        return (data.map(Base64))
+            .map_err(|error| format!("can't read the daemon's copy: {error}"));
+    }
     let (path, (sender, receiver)) = (PathBuf::from(&file.path), mpsc::channel());
     thread::spawn(move || drop(sender.send(read_file(&process, &path))));
     let read = receiver.recv_timeout(READ_TIMEOUT);

@@ -97,6 +97,7 @@ pub(super) async fn run(client: &Client, args: &Args) -> Result<(), Failure> {
         plan.add_unlisted(&exports, name);
     }
     plan.add_newer(&exports, &tasks, &args.preferred);
+    plan.spare_kept(&waiting);
     for save in std::mem::take(&mut plan.saves) {
         let (name, mut has_changed) = (&save.exported.name, false);
         if !args.unlisted.contains(name) && save.awaited.is_none_or(|value| value.exists) {
@@ -165,8 +166,7 @@ impl<'a> Plan<'a> {
     /// Adds the values that nodes are waiting for. The versions of a secret or config are saved
     /// together, because saving an older one later would make it current.
     fn add_awaited(&mut self, exports: &'a [Export], returns: &'a Returns) {
-        let mut missing = unsaved::missing(returns);
-        missing.retain(|(_, it)| !it.is_template);
+        let missing = unsaved::missing(returns);
         for versions in
             missing.chunk_by(|a, b| (a.1.is_config, &a.1.name) == (b.1.is_config, &b.1.name))
         {
@@ -191,7 +191,7 @@ impl<'a> Plan<'a> {
                         awaited: Some(value),
                         keep_newer: true,
                     }),
-                    None if value.is_gone => {}
+                    None if value.is_gone || unsaved::is_rendered(value) => {}
                     None => lacking = Some((&node.hostname, value)),
                 }
             }
@@ -308,6 +308,28 @@ impl<'a> Plan<'a> {
         }
     }
 
+    /// Stops a save from overwriting newer data if that would discard a value that isn't imported.
+    fn spare_kept(&mut self, returns: &Returns) {
+        for node in returns.nodes.iter().filter(|node| node.may_rejoin) {
+            for value in node.unsaved_values.iter().filter(|value| !value.is_saved) {
+                let is_object = |save: &Save<'_>| save.exported.object_id == value.object_id;
+                let mut saved = self.saves.iter().filter(|save| is_object(save));
+                if saved.any(|save| save.awaited.is_some_and(|it| it.version == value.version)) {
+                    continue;
+                }
+                let overwrites = |save: &mut Save<'_>| is_object(save) && !save.keep_newer;
+                for save in self.saves.extract_if(.., overwrites) {
+                    self.problems.push(format!(
+                        "skipped {}, because that would discard the value from {}; import or \
+                         discard that value first",
+                        save.describe(),
+                        node.hostname
+                    ));
+                }
+            }
+        }
+    }
+
     /// Returns true if the managers now have all of a node's values. They can't verify a value if
     /// the node's daemon has restarted, but then the task's file was the only copy.
     fn has_saved_all(&self, node: &ReturningNode) -> bool {
@@ -341,9 +363,9 @@ async fn release_nodes(
             ));
             has_waiting = true;
         } else if is_outdated || !plan.has_saved_all(&node) {
-            has_waiting |= node.is_blocked();
+            has_waiting |= node.has_values();
             returns.nodes.push(node);
-        } else if node.is_blocked() {
+        } else if node.has_values() {
             let request = ApproveRequest {
                 key: String::new(),
                 discard_unsaved: !node.is_saved(),
@@ -372,7 +394,8 @@ async fn create(client: &Client, value: &UnsavedValue, data: &Base64) -> Result<
     let stack = (!value.stack.is_empty()).then(|| (STACK_LABEL.to_owned(), value.stack.clone()));
     let labels: Labels = stack.into_iter().collect();
     if !value.is_generated {
-        return secret::send(client, kind, name, labels, None, &data.0)
+        let driver = value.is_template.then_some("golang");
+        return secret::send(client, kind, name, labels, driver, &data.0)
             .await
             .map(drop);
     }

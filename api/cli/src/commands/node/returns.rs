@@ -41,7 +41,7 @@ pub(crate) struct ApproveArgs {
     /// Approve all nodes that are waiting after a restore, and all nodes whose values you've saved
     #[arg(long, conflicts_with_all = ["node", "key"])]
     restored: bool,
-    /// Let the node rejoin even if its tasks have secret or config values that the managers lack
+    /// Discard the node's secret and config values that the managers lack, and let it rejoin
     #[arg(long, conflicts_with = "restored")]
     discard_unsaved: bool,
     /// Don't ask for confirmation after a warning about the tasks' values
@@ -124,8 +124,10 @@ pub(super) async fn list(client: &Client, args: ListArgs) -> Result<(), Failure>
                 "restored from a backup; run `waxseal node approve` to let it rejoin".to_owned(),
             ]);
         }
-        if node.is_blocked() {
-            let text = if node.is_saved() {
+        if node.has_values() {
+            let text = if node.is_saved() && node.may_rejoin {
+                "its values are saved; run `waxseal node approve` to release them"
+            } else if node.is_saved() {
                 "its values are saved; run `waxseal node approve` to let it rejoin"
             } else {
                 "has values that the managers lack; see below"
@@ -173,9 +175,7 @@ pub(super) async fn approve(client: &Client, args: ApproveArgs) -> Result<(), Fa
     }
     let mut result = args.format.aside(approve_nodes(client, &args)).await?;
     if args.discard_unsaved {
-        output::note(
-            "any secret or config values that exist only in this node's tasks will be discarded",
-        );
+        output::note("any secret or config values that exist only on this node will be discarded");
     }
     let checks = async {
         if args.wait.detach {
@@ -197,14 +197,21 @@ pub(super) async fn approve(client: &Client, args: ApproveArgs) -> Result<(), Fa
 async fn preview_approval(client: &Client, args: &ApproveArgs) -> Result<(), Failure> {
     let mut returns = client.returns().await?;
     if let Some(name) = &args.node {
-        let found = client.node(name).await?;
+        // A removed node is listed until its values are saved or discarded.
+        let mut listed = returns.nodes.iter();
+        let listed = listed.find(|node| [&node.node_id, &node.hostname].contains(&name));
+        let id = match (client.node(name).await, listed) {
+            (Ok(found), _) => found.id,
+            (Err(_), Some(listed)) if listed.may_rejoin => listed.node_id.clone(),
+            (Err(error), _) => return Err(error.into()),
+        };
         returns.nodes.retain(|node| {
-            let is_waiting = node.waiting.is_some() || node.restored || node.is_blocked();
-            is_waiting && found.id == node.node_id
+            let is_waiting = node.waiting.is_some() || node.restored || node.has_values();
+            is_waiting && id == node.node_id
         });
     } else {
         returns.nodes.retain(|node| {
-            (node.restored || node.is_blocked() && node.is_saved()) && !has_unverified_key(node)
+            (node.restored || node.has_values() && node.is_saved()) && !has_unverified_key(node)
         });
     }
     unsaved::warn_unreported(&returns);

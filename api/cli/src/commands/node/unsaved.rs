@@ -1,4 +1,4 @@
-//! Explains how to save the values that only running tasks have after a recovery.
+//! Explains how to save the values that only nodes have after a recovery.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -134,10 +134,10 @@ pub(crate) async fn wait(
         let mut returns = client.returns().await?;
         returns
             .nodes
-            .retain(|node| is_selected(&node.node_id) && node.is_blocked());
+            .retain(|node| is_selected(&node.node_id) && node.has_values());
         // Each connection attempt rechecks the node's values, so keep waiting in case their tasks
         // are gone.
-        let is_over = if returns.nodes.is_empty() {
+        let is_over = if !returns.nodes.iter().any(ReturningNode::is_blocked) {
             !returns.reconnecting.iter().any(is_selected)
         } else {
             wait.is_late()
@@ -150,10 +150,10 @@ pub(crate) async fn wait(
     waited.await.ok()
 }
 
-/// Fails if [`wait`] found a node with unsaved values.
+/// Explains the unsaved values that [`wait`] found. Fails if they keep a node waiting.
 pub(crate) fn check(waited: Option<&Returns>) -> Result<(), Failure> {
     match waited {
-        Some(returns) if returns.nodes.is_empty() => {}
+        Some(returns) if !returns.nodes.iter().any(ReturningNode::is_blocked) => explain(returns)?,
         Some(returns) => {
             warn_not_current(returns);
             explain(returns)?;
@@ -207,21 +207,22 @@ pub(super) fn explain(returns: &Returns) -> Result<(), Failure> {
     let values = missing(returns);
     if !values.is_empty() {
         output::line(
-            "\nThe managers lack these values. Don't restart the tasks, because they may have the \
-             only copies.\n",
+            "\nThe managers lack these values. Don't restart the nodes' tasks or daemons, because \
+             they may have\nthe only copies.\n",
         )?;
     }
     for (node, value) in &values {
         output::line(describe(&shown(&node.hostname), value))?;
     }
-    let can_export = |value: &UnsavedValue| !(value.is_saved || value.is_gone || value.is_template);
+    let can_export =
+        |value: &UnsavedValue| !(value.is_saved || value.is_gone || is_rendered(value));
     let exporting =
         (returns.nodes.iter()).filter(|node| node.unsaved_values.iter().any(can_export));
     let hosts: BTreeSet<_> = exporting.map(|node| &*node.hostname).collect();
     if !hosts.is_empty() {
         output::line(transfer_steps(&hosts))?;
     }
-    for node in returns.nodes.iter().filter(|node| node.is_blocked()) {
+    for node in returns.nodes.iter().filter(|node| node.has_values()) {
         let (host, id) = (shown(&node.hostname), shell_word(&node.node_id));
         let discard = format!("\n\n    waxseal node approve --discard-unsaved {id}");
         output::line(if node.has_unlisted_values {
@@ -230,6 +231,13 @@ pub(super) fn explain(returns: &Returns) -> Result<(), Failure> {
                  or the file that\nlists them is damaged. To copy the rest, run this as root on \
                  {host}:\n{COPY_ALL}\nWhen all values are saved, run:{discard}"
             )
+        } else if node.may_rejoin && node.is_saved() {
+            format!(
+                "\nThe managers have all of the values from {host}. To remove them from this list, \
+                 run:\n\n    waxseal node approve {id}"
+            )
+        } else if node.may_rejoin {
+            format!("\nTo discard the unsaved values from {host}, run:{discard}")
         } else if node.is_saved() {
             format!(
                 "\nThe managers have all of the values on {host}. To let it rejoin, run:\n\n    \
@@ -249,6 +257,11 @@ pub(super) fn explain(returns: &Returns) -> Result<(), Failure> {
 
 pub(super) fn kind(value: &UnsavedValue) -> &'static str {
     if value.is_config { "config" } else { "secret" }
+}
+
+/// Returns true if a node may be able to export only a template's output.
+pub(super) fn is_rendered(value: &UnsavedValue) -> bool {
+    value.is_template && !value.is_kept
 }
 
 /// Quotes a string from a node, so that it isn't interpreted as an option or a path.
@@ -271,10 +284,10 @@ fn describe(host: &str, value: &UnsavedValue) -> String {
         }
         format!("waxseal {kind} create{flags} {name} FILE")
     };
-    let note = if value.is_template {
+    let note = if is_rendered(value) && !value.is_gone {
         format!("\n  The task has only the template's output. Save the original with `{save}`.")
     } else if value.is_gone {
-        format!("\n  The task has exited. Import an earlier export, or save a copy with `{save}`.")
+        format!("\n  The node has lost it. Import an earlier export, or save a copy with `{save}`.")
     } else if value.is_from_source {
         format!("\n  If its source is available, run `waxseal secret refresh {name}` instead.")
     } else {

@@ -373,17 +373,23 @@ fn a_restore_waits_for_new_secrets_and_configs() -> Result<()> {
 #[ignore = "slow; run tests/run"]
 fn a_forced_cluster_waits_for_a_value_that_its_manager_missed() -> Result<()> {
     simulate(|| {
-        let mut group = Managers::start(3, &[])?;
-        let worker = add_worker(&group.nodes[0])?;
-        deploy(&group.nodes[0], &worker)?;
-        group.nodes[2].stop()?;
-        rotate(&group.nodes[0])?;
-        group.nodes[..2].iter_mut().for_each(Node::power_off);
-        group.nodes[2].up()?;
-        let manager = &group.nodes[2];
-        manager.cli.ok_line("swarm init --force-new-cluster")?;
-        waits_for_the_right_value(manager, &worker)
+        let (group, worker) = force_new_cluster()?;
+        waits_for_the_right_value(&group.nodes[2], &worker)
     })
+}
+
+/// Forces a new cluster on the third manager, which has missed a rotation. Also returns the worker.
+fn force_new_cluster() -> Result<(Managers, Node)> {
+    let mut group = Managers::start(3, &[])?;
+    let worker = add_worker(&group.nodes[0])?;
+    deploy(&group.nodes[0], &worker)?;
+    group.nodes[2].stop()?;
+    rotate(&group.nodes[0])?;
+    group.nodes[..2].iter_mut().for_each(Node::power_off);
+    group.nodes[2].up()?;
+    let manager = &group.nodes[2];
+    manager.cli.ok_line("swarm init --force-new-cluster")?;
+    Ok((group, worker))
 }
 
 /// Starts all managers from copies that were made before a rotation.
@@ -438,5 +444,66 @@ fn a_manager_that_starts_from_a_copy_keeps_its_own_task() -> Result<()> {
         write(node, "secret update -d pw", "new")?;
         node.cli.ok_line("node approve --discard-unsaved m0")?;
         rejoins_with(node, node, "new")
+    })
+}
+
+/// Checks that the node rejoins once its task has crashed, and keeps the value until it's saved.
+fn keeps_the_value_after_a_crash(manager: &Node, host: &Node) -> Result<()> {
+    let is_kept = |expected: bool| {
+        sleep(LONG);
+        let doctor = manager.cli.run(&["doctor"])?.out();
+        let files = host.engine.get("/waxseal/v1/task-files")?.to_string();
+        ensure!(doctor.contains("only in memory") == expected, "{doctor}");
+        ensure!(files.contains("in_memory") == expected, "{files}");
+        Ok(())
+    };
+    is_blocked(manager, host, "- secret pw, ")?;
+    host.tasks.crash();
+    is_kept(true)?;
+    ensure!(values(host) == [b"old"]);
+    write(manager, "secret update -d --keep-newer pw", "wrong")?;
+    is_kept(true)?;
+    write(manager, "secret update -d --keep-newer pw", "new")?;
+    is_kept(false)
+}
+
+#[test]
+#[ignore = "slow; run tests/run"]
+fn a_waiting_node_keeps_the_value_of_a_task_that_crashes() -> Result<()> {
+    simulate(|| {
+        let (manager, worker) = restore(rotate)?;
+        keeps_the_value_after_a_crash(&manager, &worker)
+    })
+}
+
+#[test]
+#[ignore = "slow; run tests/run"]
+fn a_node_keeps_the_value_of_a_crashed_task_in_a_forced_cluster() -> Result<()> {
+    simulate(|| {
+        let (group, worker) = force_new_cluster()?;
+        keeps_the_value_after_a_crash(&group.nodes[2], &worker)
+    })
+}
+
+#[test]
+#[ignore = "slow; run tests/run"]
+fn a_node_keeps_nothing_without_a_recovery() -> Result<()> {
+    simulate(|| {
+        let mut manager = Node::start("manager")?;
+        manager.init(&[])?;
+        let worker = add_worker(&manager)?;
+        deploy(&manager, &worker)?;
+        manager.stop()?;
+        worker.tasks.crash();
+        sleep(SOON);
+        let files = || worker.engine.get("/waxseal/v1/task-files");
+        ensure!(files()?.to_string().contains("in_memory"));
+        manager.up()?;
+        sleep(LONG);
+        manager.cli.ok_line("service rm db")?;
+        sleep(LONG);
+        ensure!(files()?["files"] == serde_json::json!([]));
+        ensure!(!manager.cli.ok_line("node returns")?.contains("worker"));
+        Ok(())
     })
 }
