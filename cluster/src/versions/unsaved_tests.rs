@@ -277,7 +277,10 @@ fn a_kept_value_stays_until_it_is_saved_or_overwritten() {
     ] {
         let mut state = recovered();
         assert!(connect(&mut state, vec![newer()], false).is_clear());
-        run(&mut state, report("w1", "t1", TaskState::Failed)).unwrap();
+        // Without a task that uses the secret, a match would also need an approval.
+        if !keep_newer {
+            run(&mut state, report("w1", "t1", TaskState::Failed)).unwrap();
+        }
         // This version reuses the lost value's number.
         change(&mut state, "s1", Change::Data(b"wrong".to_vec()), true);
         run(&mut state, create_secret("s2", "other", b"x")).unwrap();
