@@ -173,8 +173,8 @@ impl State {
         Some(self.set_cluster(cluster))
     }
 
-    /// Releases the values that a change to a secret or config has saved. If the change `is_decision`
-    /// to overwrite newer data, this releases all of the object's values.
+    /// Releases the values that a change to a secret or config has saved. If the change
+    /// `is_decision` to overwrite newer data, this releases all of the object's values.
     pub(crate) fn release_values_of(
         &mut self,
         object: PayloadId<'_>,
@@ -188,7 +188,7 @@ impl State {
                         || unsaved.knows_name(node_id, value)
                             && unsaved.earlier_version_with(value).is_none())
             };
-            // A secret that was created again doesn't overwrite the one that the cluster lost.
+            // A secret that was created again doesn't overwrite the lost secret.
             unsaved.is_named_like(value, object)
                 && (is_decision && value.object_id == object.id || is_saved())
         })

@@ -51,7 +51,8 @@ fn play(scene: &Scene, swap: Option<&Swap>) -> Result<()> {
     swap.map(|swap| swap.charge(&writers)).transpose()?;
     node.docker.ok_line(
         "service create --detach --name db --secret first --secret grown --network host \
-         --stop-signal KILL --label waxseal.secrets=inplace --no-resolve-image bb:1 busybox sleep 9999",
+         --stop-signal KILL --label waxseal.secrets=inplace --no-resolve-image \
+         bb:1 busybox sleep 9999",
     )?;
     is_protected(node, 2)?;
     // Only the template's output has the marker, so no process has a copy that could be swapped.
