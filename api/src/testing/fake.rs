@@ -252,7 +252,10 @@ impl FakeCluster {
         let time = inner.time();
         inner.actors.push(actor.clone());
         let mut command = Command::new(actor, timestamp(time), op);
-        command.add_random_bytes(getrandom::fill).unwrap();
+        let Ok(()) = command.add_random_bytes(|bytes| {
+            bytes.fill(inner.ticks as u8);
+            Ok::<_, !>(())
+        });
         let applied = inner.state.apply(command)?;
         if std::mem::take(&mut inner.loses_leader) {
             inner.refuse = Some(|| ClusterError::NoLeader);
