@@ -39,6 +39,10 @@ fn backup_findings(node: &Waxseal) -> Result<Vec<String>> {
 fn stays(node: &Waxseal) -> Result<()> {
     let error = node.cli.fails(&words("swarm leave --force"))?;
     ensure!(error.contains("generated value of pw"), "{error}");
+    // docker-py would report 503 as a success.
+    node.engine
+        .call("POST", "/swarm/leave?force=True", None)?
+        .expect(409)?;
     Ok(())
 }
 

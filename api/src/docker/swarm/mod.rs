@@ -98,6 +98,10 @@ async fn leave(State(api): State<ApiState>, params: Params) -> Result<Response, 
             Ok(respond::empty(StatusCode::OK))
         }
         Err(ClusterError::NotInSwarm) => Err(ApiError::unavailable(NOT_PART)),
+        // After a forced leave, docker-py and Ansible take 503 to mean that the node isn't a member.
+        Err(ClusterError::LeaveRefused(text)) if force => {
+            Err(ApiError::new(StatusCode::CONFLICT, text))
+        }
         Err(error) => Err(error.into()),
     }
 }
