@@ -84,10 +84,13 @@ impl SpecUpdate {
     pub(crate) fn applied_to(self, current: Spec) -> Spec {
         let mut spec = if self.has_all_sections() {
             // Go clients never omit `AutoLockManagers`, so its absence doesn't mean `false`.
-            Spec {
+            let mut blank = Spec {
                 encryption_config: current.encryption_config,
                 ..Spec::default()
-            }
+            };
+            // This counter isn't a setting. Resetting it would rotate the root.
+            blank.ca_config.force_rotate = current.ca_config.force_rotate;
+            blank
         } else {
             current
         };
