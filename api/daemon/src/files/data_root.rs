@@ -69,7 +69,7 @@ const MEMBER: &str = "swarm.member";
 const MANAGER: &[u8] = b"manager\n";
 
 /// Name prefix for a state directory kept after leaving. A Unix timestamp follows it.
-pub(super) const ASIDE: &str = "swarm.left-";
+const ASIDE: &str = "swarm.left-";
 
 /// Paths that exist in a Docker Engine's data root but never in Waxseal's.
 const ENGINE_MARKS: [&str; 5] = [

@@ -9,21 +9,20 @@ use std::{
 
 use rustix::process::geteuid;
 
-use super::data_root::ASIDE;
-
-/// The names of the daemon's entries in the data root, except for directories that were set aside.
-const OWN_ENTRIES: [&str; 10] = [
+/// The names of the daemon's entries in the data root, except for those with [`STATE_PREFIX`].
+const OWN_ENTRIES: [&str; 8] = [
     "daemon-id",
     "engine-api-version",
     "engine.pb",
-    "swarm",
-    "swarm.member",
     "takeover",
     "tasks",
     "unlock-save.pid",
     "unlocks",
     "waxseal.lock",
 ];
+
+/// Also matches the state that was set aside, and an operator's copies such as `swarm.bak`.
+const STATE_PREFIX: &str = "swarm";
 
 const KEY_FILE: &str = "swarm/certificates/swarm-node.key";
 /// Paths that may be links to another disk, where closing their parents doesn't protect them.
@@ -47,7 +46,7 @@ pub(super) fn close_data_root(root: &Path, sockets: &[PathBuf]) -> Vec<PathBuf> 
     let entries = fs::read_dir(root).into_iter().flatten().flatten();
     let (mut paths, others): (Vec<_>, Vec<_>) =
         entries.map(|it| it.path()).partition(|it| is_own(it));
-    let is_shared = others.iter().any(|it| !it.ends_with("lost+found"))
+    let is_shared = others.iter().any(|it| !is_litter(it))
         || fs::metadata(root).is_ok_and(|it| it.mode() & STICKY != 0)
         || sockets.iter().any(|socket| is_inside(socket, root));
     if !is_shared {
@@ -105,7 +104,13 @@ fn close(path: &Path) -> io::Result<()> {
 
 fn is_own(entry: &Path) -> bool {
     let name = entry.file_name().unwrap_or_default().to_string_lossy();
-    OWN_ENTRIES.contains(&name.trim_suffix(".tmp")) || name.starts_with(ASIDE)
+    OWN_ENTRIES.contains(&name.trim_suffix(".tmp")) || name.starts_with(STATE_PREFIX)
+}
+
+/// Returns true for what file systems and copy tools add, such as `.keep`.
+fn is_litter(entry: &Path) -> bool {
+    let name = entry.file_name().unwrap_or_default().to_string_lossy();
+    name == "lost+found" || (name.starts_with('.') && entry.is_file())
 }
 
 /// Returns true if `path`, which may not exist yet, is below `dir`.
@@ -132,12 +137,12 @@ mod tests {
     /// Creates a data root like one from storage that doesn't keep modes.
     fn restored() -> tempfile::TempDir {
         let root = tempfile::tempdir().unwrap();
-        let dirs = "swarm swarm/certificates swarm/raft swarm.left-1 tasks lost+found .";
+        let dirs = "swarm swarm/certificates swarm/raft swarm.left-1 swarm.bak tasks lost+found .";
         for dir in dirs.split(' ').map(|dir| root.path().join(dir)) {
             fs::create_dir_all(&dir).unwrap();
             set_mode(&dir, 0o755);
         }
-        for file in [KEY_FILE, "unlocks", "engine.pb.tmp"].map(|it| root.path().join(it)) {
+        for file in [KEY_FILE, "unlocks", "engine.pb.tmp", ".keep"].map(|it| root.path().join(it)) {
             fs::write(&file, "").unwrap();
             set_mode(&file, 0o644);
         }
@@ -146,7 +151,7 @@ mod tests {
 
     fn assert_closed(root: &Path, sockets: &[PathBuf]) {
         assert!(close_data_root(root, sockets).is_empty());
-        for dir in ["swarm", "swarm/raft", "swarm.left-1", "tasks"] {
+        for dir in ["swarm", "swarm/raft", "swarm.left-1", "swarm.bak", "tasks"] {
             assert_eq!(mode(&root.join(dir)), 0o700, "{dir}");
         }
         for file in [KEY_FILE, "unlocks"] {
