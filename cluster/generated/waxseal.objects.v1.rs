@@ -2908,6 +2908,11 @@ pub struct StoredBackup {
     pub at: ::core::option::Option<::prost_types::Timestamp>,
     #[prost(uint64, tag = "2")]
     pub state_version: u64,
+    /// Same as in `RecordBackup`.
+    #[prost(bool, tag = "3")]
+    pub has_recipients: bool,
+    #[prost(bool, tag = "4")]
+    pub is_piped: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Cluster {
@@ -2998,10 +3003,11 @@ pub struct Cluster {
     /// The highest state version that a stored backup contains; 0 below feature level 15.
     #[prost(uint64, tag = "321")]
     pub backup_version: u64,
-    /// The newest stored backup that opens without the unlock key. A restore sets this field and the
-    /// next one at any feature level. Other changes require level 19.
-    #[prost(message, optional, tag = "441")]
-    pub recipient_backup: ::core::option::Option<StoredBackup>,
+    /// The newest backup of each kind, in the order that they were stored. If this is empty,
+    /// `last_backup_at` and `backup_version` describe the only known backup. A restore sets this field
+    /// and the next one at any feature level. Otherwise, they require level 19.
+    #[prost(message, repeated, tag = "441")]
+    pub backups: ::prost::alloc::vec::Vec<StoredBackup>,
     /// The state version at which an unlock key was last replaced or discarded.
     #[prost(uint64, tag = "442")]
     pub unlock_key_replaced_in: u64,
@@ -5965,6 +5971,9 @@ pub struct RecordBackup {
     /// True if the backup is known to open without the unlock key. Ignored below feature level 19.
     #[prost(bool, tag = "440")]
     pub has_recipients: bool,
+    /// True if the client passed the backup to another program. Ignored below feature level 19.
+    #[prost(bool, tag = "441")]
+    pub is_piped: bool,
 }
 /// Starts a complete rotation by marking all current keys as retired. Requires feature level 17.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

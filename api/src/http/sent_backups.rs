@@ -33,6 +33,7 @@ impl SentBackups {
         RecordBackup {
             state_version,
             has_recipients: candidates.map(|it| it.has_recipients).min() == Some(true),
+            is_piped: false,
         }
     }
 }
@@ -45,6 +46,7 @@ mod tests {
         RecordBackup {
             state_version,
             has_recipients,
+            is_piped: false,
         }
     }
 

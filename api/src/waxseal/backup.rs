@@ -78,7 +78,7 @@ pub(crate) fn routes() -> Routes {
             "/waxseal/v1/backup/stored",
             Permission::Admin,
             doc("Record that a backup was stored completely")
-                .query(&["state_version"])
+                .query(&["state_version", "piped"])
                 .empty(),
             record,
         )
@@ -192,6 +192,7 @@ async fn create(
     api.backups.add(RecordBackup {
         state_version: source.state_version,
         has_recipients,
+        is_piped: false,
     });
     let mut response = Response::new(Body::from_stream(ReceiverStream::new(parts)));
     let kind = HeaderValue::from_static("application/octet-stream");
@@ -215,8 +216,11 @@ async fn record(
                 .hint("use the number in the backup's Waxseal-State-Version header")
         })?),
     };
-    api.propose(actor, Op::RecordBackup(api.backups.find(state_version)))
-        .await?;
+    let backup = RecordBackup {
+        is_piped: params.lenient_bool("piped"),
+        ..api.backups.find(state_version)
+    };
+    api.propose(actor, Op::RecordBackup(backup)).await?;
     Ok(respond::empty(StatusCode::OK))
 }
 

@@ -171,6 +171,11 @@ fn add_settings(status: &mut GroupStatus, state: &ClusterState) {
     status.last_backup_at = backup.stored_at.map(|at| timestamp_text(Some(&at)));
     status.outdated_backup = backup.outdated.map(|reason| reason.to_string());
     status.unsaved_secrets = backup.unsaved.into_iter().map(str::to_owned).collect();
+    status.secrets_not_in_a_file = backup
+        .not_in_a_file
+        .into_iter()
+        .map(str::to_owned)
+        .collect();
     if let Some(cluster) = state.cluster() {
         status.backup_mark = Some(cluster_mark(cluster).to_string());
         status.autolock = Some(cluster.spec().encryption_config().auto_lock_managers);

@@ -94,6 +94,10 @@ pub struct GroupStatus {
     /// The names of the secrets with a generated value that no backup contains.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub unsaved_secrets: Vec<String>,
+    /// Like `unsaved_secrets`, but ignores piped backups. The last manager doesn't leave while there
+    /// are any.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub secrets_not_in_a_file: Vec<String>,
     /// The text that identifies this cluster in the header of its backups.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub backup_mark: Option<String>,

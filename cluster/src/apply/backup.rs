@@ -19,20 +19,21 @@ impl State {
     ) -> Result<Effect, Refusal> {
         self.require_level(LAST_BACKUP_LEVEL, "recording the time of a backup")?;
         let mut new = Cluster::clone(self.cluster.as_deref().ok_or(Refusal::Stale)?);
+        let state_version = match op.state_version {
+            0 => stamp.version,
+            version => version.min(stamp.version),
+        };
+        if new.feature_level >= RELEASE_0_6_LEVEL || !new.backups.is_empty() {
+            new.add_backup(StoredBackup {
+                at: Some(stamp.time),
+                state_version,
+                has_recipients: op.has_recipients,
+                is_piped: op.is_piped,
+            });
+        }
         new.last_backup_at = Some(stamp.time);
         if self.supports_safe_rollouts() {
-            let stored = match op.state_version {
-                0 => stamp.version,
-                version => version.min(stamp.version),
-            };
-            new.backup_version = new.backup_version.max(stored);
-            if op.has_recipients && new.feature_level >= RELEASE_0_6_LEVEL {
-                let earlier = new.recipient_backup.unwrap_or_default();
-                new.recipient_backup = Some(StoredBackup {
-                    at: Some(stamp.time),
-                    state_version: earlier.state_version.max(stored),
-                });
-            }
+            new.backup_version = new.backup_version.max(state_version);
         }
         Ok(self.set_cluster(new).into())
     }

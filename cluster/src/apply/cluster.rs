@@ -57,7 +57,7 @@ impl State {
         new.recovery = old.recovery;
         new.last_backup_at = old.last_backup_at;
         new.backup_version = old.backup_version;
-        new.recipient_backup = old.recipient_backup;
+        new.backups.clone_from(&old.backups);
         let is_key_replaced = new.feature_level >= RELEASE_0_6_LEVEL
             && unlock_key::is_on(old)
             && unlock_key::epoch(&new) != unlock_key::epoch(old);

@@ -118,6 +118,14 @@ impl State {
         // 3. Update the cluster object.
         let mut cluster = Cluster::clone(&old);
         cluster.kept_values = self.unsaved().kept().to_vec();
+        cluster.add_backup(StoredBackup {
+            at: first.backup_at,
+            // The backup has everything before the restore, which replaces the unlock key.
+            state_version: stamp.version - 1,
+            has_recipients: first.has_recipients || !unlock_key::is_on(&old),
+            is_piped: false,
+        });
+        cluster.unlock_key_replaced_in = stamp.version;
         cluster.incarnation = next_incarnation(&old, &stamp.time);
         cluster.history_gap = Some(self.next_history_gap(stamp.time));
         cluster.restoration = Some(Restoration {
@@ -125,14 +133,8 @@ impl State {
             backup_at: first.backup_at,
         });
         cluster.last_backup_at = None;
-        if unlock_key::is_on(&old) && !first.has_recipients {
-            cluster.unlock_key_replaced_in = stamp.version;
-        } else if self.supports_safe_rollouts() {
+        if self.supports_safe_rollouts() {
             cluster.backup_version = stamp.version;
-            cluster.recipient_backup = Some(StoredBackup {
-                at: first.backup_at,
-                state_version: stamp.version,
-            });
         }
         if let Some(takeover) = &mut cluster.takeover {
             takeover.returning.clear();

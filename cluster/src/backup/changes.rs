@@ -300,7 +300,8 @@ mod tests {
             history_gap: None,
             last_backup_at: old.last_backup_at,
             backup_version: old.backup_version,
-            recipient_backup: None,
+            backups: Vec::new(),
+            unlock_key_replaced_in: 0,
             ..Cluster::clone(restored.cluster().unwrap())
         };
         assert_eq!(without_bookkeeping, **old);

@@ -23,9 +23,11 @@ pub struct Protection<'a> {
     pub stored_at: Option<Timestamp>,
     /// Why a new backup is needed, whatever the age of the last one.
     pub outdated: Option<OutdatedBackup>,
-    /// The sorted names of the live and removed secrets with a generated value that this backup
-    /// lacks.
+    /// The sorted names of the live and removed secrets with a generated value that no backup
+    /// contains.
     pub unsaved: Vec<&'a str>,
+    /// Like `unsaved`, but ignores piped backups, whose reader may have failed after it read them.
+    pub not_in_a_file: Vec<&'a str>,
 }
 
 /// Why a backup is out of date.
@@ -50,25 +52,56 @@ pub fn protection(state: &State) -> Protection<'_> {
     let Some(cluster) = state.cluster() else {
         return Protection::default();
     };
-    let restored_from = || cluster.restoration?.backup_at;
-    let latest = StoredBackup {
-        at: cluster.last_backup_at.or_else(restored_from),
-        state_version: cluster.backup_version,
-    };
+    let stored = cluster.stored_backups();
     // A backup is encrypted with the unlock key that its state contains.
-    let usable = if latest.state_version >= cluster.unlock_key_replaced_in {
-        latest
-    } else {
-        cluster.recipient_backup.unwrap_or_default()
+    let opens = |backup: &&StoredBackup| {
+        backup.has_recipients || backup.state_version >= cluster.unlock_key_replaced_in
     };
-    let outdated = match usable.at {
-        Some(_) => missed_change(state, cluster, usable.state_version),
-        None => latest.at.map(|_| OutdatedBackup::NeedsOldKey),
+    let usable = stored.iter().filter(opens);
+    let all = usable.clone().fold(StoredBackup::default(), combine);
+    let files = usable
+        .filter(|it| !it.is_piped)
+        .fold(StoredBackup::default(), combine);
+    let outdated = match all.at {
+        Some(_) => missed_change(state, cluster, all.state_version),
+        None => (stored.iter().any(|it| it.at.is_some())).then_some(OutdatedBackup::NeedsOldKey),
     };
     Protection {
-        stored_at: usable.at,
+        stored_at: all.at,
         outdated,
-        unsaved: state.generated_since(usable),
+        unsaved: state.generated_since(all),
+        not_in_a_file: state.generated_since(files),
+    }
+}
+
+/// A slow backup can finish after one that has a newer state.
+fn combine(earlier: StoredBackup, later: &StoredBackup) -> StoredBackup {
+    StoredBackup {
+        state_version: earlier.state_version.max(later.state_version),
+        ..*later
+    }
+}
+
+impl Cluster {
+    /// Records a backup in place of the previous one of the same kind. Call this before changing
+    /// the fields that described backups below feature level 19.
+    pub(crate) fn add_backup(&mut self, new: StoredBackup) {
+        let kind = |backup: &StoredBackup| (backup.has_recipients, backup.is_piped);
+        let mut backups = self.stored_backups();
+        let previous = backups.extract_if(.., |it| kind(it) == kind(&new)).last();
+        backups.push(combine(previous.unwrap_or_default(), &new));
+        self.backups = backups;
+    }
+
+    fn stored_backups(&self) -> Vec<StoredBackup> {
+        if !self.backups.is_empty() {
+            return self.backups.clone();
+        }
+        vec![StoredBackup {
+            at: self.last_backup_at.or_else(|| self.restoration?.backup_at),
+            state_version: self.backup_version,
+            ..StoredBackup::default()
+        }]
     }
 }
 
@@ -88,18 +121,19 @@ pub fn describe_unsaved(names: &[impl Borrow<str>]) -> Option<String> {
     (!names.is_empty()).then(|| format!("no backup contains the generated value of {}", list()))
 }
 
-/// Explains why the last manager can't leave. Returns `None` if it has no `unsaved` values.
-pub fn leave_refusal(unsaved: &[impl Borrow<str>], has_autolock: bool) -> Option<String> {
-    let problem = describe_unsaved(unsaved)?;
+/// Explains why the last manager can't leave. Returns `None` if all values are in a file.
+pub fn leave_refusal(not_in_a_file: &[impl Borrow<str>], has_autolock: bool) -> Option<String> {
+    let names = (!not_in_a_file.is_empty()).then(|| abridged(not_in_a_file, MAX_NAMED))?;
     let backup = if has_autolock {
         "run `waxseal backup create FILE`, keep the key that `waxseal swarm unlock-key` prints"
     } else {
         "run `waxseal backup create --passphrase-file PASSPHRASE_FILE FILE`"
     };
     Some(format!(
-        "this node did not leave, because it is the last manager and {problem}. Volumes may still \
-         need such a value. To keep it, {backup}, and leave again. To discard it, run `waxseal \
-         swarm leave --force --discard-unsaved`."
+        "this node did not leave, because it is the last manager, and no backup file contains the \
+         generated value of {names}. Volumes may still need such a value, and a backup into a pipe \
+         doesn't count. To keep it, {backup}, and leave again. To discard it, run `waxseal swarm \
+         leave --force --discard-unsaved`."
     ))
 }
 
@@ -135,7 +169,10 @@ mod tests {
     enum Event {
         Generate,
         Autolock(bool),
-        Start { has_recipients: bool },
+        Start {
+            has_recipients: bool,
+            is_piped: bool,
+        },
         Finish,
     }
 
@@ -167,6 +204,7 @@ mod tests {
         let record = RecordBackup {
             state_version: state.version(),
             has_recipients,
+            is_piped: false,
         };
         run(state, Op::RecordBackup(record)).unwrap();
     }
@@ -195,7 +233,8 @@ mod tests {
             events in vec(prop_oneof![
                 Just(Event::Generate),
                 any::<bool>().prop_map(Event::Autolock),
-                any::<bool>().prop_map(|has_recipients| Event::Start { has_recipients }),
+                any::<(bool, bool)>()
+                    .prop_map(|(has_recipients, is_piped)| Event::Start { has_recipients, is_piped }),
                 Just(Event::Finish),
             ], 0..30),
         ) {
@@ -209,11 +248,12 @@ mod tests {
                         generate(&mut state, names.last().unwrap());
                     }
                     Event::Autolock(is_on) => set_key(&mut state, is_on),
-                    Event::Start { has_recipients } => running.push(File {
+                    Event::Start { has_recipients, is_piped } => running.push(File {
                         record: RecordBackup {
                             state_version: state.version(),
                             has_recipients: has_recipients
                                 || !unlock_key::is_on(state.cluster().unwrap()),
+                            is_piped,
                         },
                         epoch: epoch(&state),
                         secrets: names.len(),
@@ -230,6 +270,9 @@ mod tests {
                 let found = protection(&state);
                 prop_assert_eq!(found.stored_at.is_some(), saved.is_some());
                 prop_assert_eq!(&found.unsaved, &names[saved.unwrap_or(0)..]);
+                let files = stored.iter().filter(opens).filter(|file| !file.record.is_piped);
+                let in_a_file = files.map(|file| file.secrets).max().unwrap_or(0);
+                prop_assert_eq!(&found.not_in_a_file, &names[in_a_file..]);
                 let is_orphaned = saved.is_none() && !stored.is_empty();
                 prop_assert_eq!(found.outdated, is_orphaned.then_some(OutdatedBackup::NeedsOldKey));
             }
@@ -263,8 +306,27 @@ mod tests {
         back_up(&mut state, true);
         set_key(&mut state, true);
         let cluster = state.cluster().unwrap();
-        assert_eq!(cluster.recipient_backup, None);
+        assert!(cluster.backups.is_empty());
         assert_eq!(cluster.unlock_key_replaced_in, 0);
+    }
+
+    #[test]
+    fn a_backup_from_before_the_upgrade_counts_until_the_unlock_key_is_replaced() {
+        let mut state = bootstrapped();
+        set_key(&mut state, true);
+        generate(&mut state, "pw");
+        let mut cluster = Cluster::clone(state.cluster().unwrap());
+        (cluster.last_backup_at, cluster.backup_version) = (Some(at(10)), state.version());
+        state.set_cluster(cluster);
+        let piped = RecordBackup {
+            state_version: state.version(),
+            has_recipients: true,
+            is_piped: true,
+        };
+        run(&mut state, Op::RecordBackup(piped)).unwrap();
+        assert_eq!(protection(&state).not_in_a_file, [""; 0]);
+        set_key(&mut state, true);
+        assert_eq!(protection(&state).not_in_a_file, ["pw"]);
     }
 
     #[test]

@@ -345,6 +345,7 @@ impl World {
                     self.run(Op::RecordBackup(crate::objects::RecordBackup {
                         state_version,
                         has_recipients: true,
+                        is_piped: false,
                     }))
                     .unwrap();
                     assert!(

@@ -120,6 +120,7 @@ fn a_backup_counts_only_while_its_key_is_in_use() -> Result<()> {
 fn a_backup_into_a_pipe_counts_only_if_the_reader_gets_all_of_it() -> Result<()> {
     local_scenario("custody-pipe", |scene| {
         let node = manager(scene, "node")?;
+        node.cli.ok_line("secret create pw --driver generate")?;
         let shell = node.cli.by(Path::new("bash"));
         let waxseal = scene.machine().waxseal.display().to_string();
         let create = |rest: &str| {
@@ -141,6 +142,10 @@ fn a_backup_into_a_pipe_counts_only_if_the_reader_gets_all_of_it() -> Result<()>
         ensure!(backup_findings(&node)?.is_empty());
         node.cli
             .ok(&["backup", "verify", "--unlock-key-file", &key, &file])?;
+        // A reader such as gzip can still fail after it has read everything.
+        stays(&node)?;
+        ensure!(create(&format!(">{file}"))?.code == 0);
+        node.cli.ok_line("swarm leave --force")?;
         Ok(())
     })
 }

@@ -253,8 +253,8 @@ struct ReachabilityCounts {
     unreachable: usize,
 }
 
-/// Fails if this is the last manager, and it has generated values that no backup contains. Without
-/// a quorum, the operator can't create a backup, so the manager may leave.
+/// Fails if this is the last manager, and it has generated values that no backup file contains.
+/// Without a quorum, the operator can't create a backup, so the manager may leave.
 async fn check_unsaved_values(manager: &Manager) -> Result<(), ClusterError> {
     let members = manager.raft.members();
     let is_last = |state: &State| {
@@ -276,7 +276,7 @@ async fn check_unsaved_values(manager: &Manager) -> Result<(), ClusterError> {
     }
     let refusal = manager.read(|state| {
         let has_autolock = state.cluster().is_some_and(|it| unlock_key::is_on(it));
-        leave_refusal(&protection(state).unsaved, has_autolock)
+        leave_refusal(&protection(state).not_in_a_file, has_autolock)
     });
     refusal.map_or(Ok(()), |text| Err(ClusterError::LeaveRefused(text)))
 }

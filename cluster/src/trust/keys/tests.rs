@@ -337,6 +337,7 @@ impl World {
         self.run(Op::RecordBackup(RecordBackup {
             state_version,
             has_recipients: true,
+            is_piped: false,
         }));
         backup
     }
@@ -519,6 +520,7 @@ fn routine_network_keys_and_a_backup_that_overlaps_a_change_are_judged_correctly
     world.run(Op::RecordBackup(RecordBackup {
         state_version,
         has_recipients: true,
+        is_piped: false,
     }));
     assert_eq!(
         protection(&world.state).outdated,

@@ -10,7 +10,12 @@ use waxseal_autolock::backup::ClusterMark;
 use waxseal_client::{Client, next_body_chunk};
 use waxseal_cluster::counted;
 
-use super::{folder, new_file::NewFile, openers::SealFlags, stdout::Stdout};
+use super::{
+    folder,
+    new_file::NewFile,
+    openers::SealFlags,
+    stdout::{Destination, Stdout},
+};
 use crate::{
     dry_run,
     failure::Failure,
@@ -93,7 +98,7 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
                 Failure::usage(format!(
                     "{file} already exists or is being written by another process"
                 ))
-                .hint("specify a new file, or a directory so that each backup gets a unique name")
+                .hint("specify a new file, a directory so that each backup gets a unique name, or - for standard output")
             };
             Some((args.file.clone(), new.ok_or_else(taken)?))
         }
@@ -104,16 +109,12 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
         .and_then(|value| value.to_str().ok()?.parse().ok());
     let Some((path, mut new)) = new else {
         let mut out = Stdout::open().map_err(not_received)?;
-        let is_discarded = out.is_discarded().map_err(not_received)?;
+        let destination = out.destination().map_err(not_received)?;
         while let Some(part) = next_body_chunk(&mut response, "the backup").await? {
             out.write(&part).map_err(not_received)?;
         }
         out.finish().map_err(not_received)?;
-        if is_discarded {
-            output::note("warning: the backup doesn't count, because it was written to /dev/null");
-        } else {
-            record_backup_stored(client, version).await;
-        }
+        record_backup_stored(client, version, destination).await;
         return Ok(());
     };
     let mut bytes = 0;
@@ -122,7 +123,7 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
         bytes += part.len();
     }
     new.finish().map_err(failed)?;
-    record_backup_stored(client, version).await;
+    record_backup_stored(client, version, Destination::File).await;
     let removed = match args.keep {
         Some(keep) => {
             let mark = folder::mark_of(&path);
@@ -196,9 +197,21 @@ fn remove_old(
 }
 
 /// Records in the cluster that the backup was stored. The backup is valid even if this fails.
-async fn record_backup_stored(client: &Client, state_version: Option<u64>) {
-    let query =
-        state_version.map_or_else(String::new, |version| format!("?state_version={version}"));
+async fn record_backup_stored(
+    client: &Client,
+    state_version: Option<u64>,
+    destination: Destination,
+) {
+    if destination == Destination::Null {
+        return output::note("warning: the backup doesn't count, because it went to /dev/null");
+    }
+    let version = state_version
+        .map(|version| version.to_string())
+        .unwrap_or_default();
+    let query = format!(
+        "?state_version={version}&piped={}",
+        destination == Destination::Pipe
+    );
     if let Err(error) = client
         .post_empty(&format!("/waxseal/v1/backup/stored{query}"))
         .await

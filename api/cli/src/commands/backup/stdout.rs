@@ -15,6 +15,15 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 /// The kernel doesn't report when a pipe becomes empty, so the writer has to check.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
+/// Where a backup goes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Destination {
+    File,
+    /// A program or a device, which may lose the backup after it has accepted every byte.
+    Pipe,
+    Null,
+}
+
 /// Standard output, without a buffer that could keep a copy of the data.
 pub(super) struct Stdout {
     file: File,
@@ -29,10 +38,17 @@ impl Stdout {
         Ok(Stdout { file, held: None })
     }
 
-    /// Returns true if the output goes to `/dev/null`.
-    pub(super) fn is_discarded(&self) -> io::Result<bool> {
+    pub(super) fn destination(&self) -> io::Result<Destination> {
         let own = self.file.metadata()?;
-        Ok(own.file_type().is_char_device() && own.rdev() == fs::metadata("/dev/null")?.rdev())
+        Ok(if own.is_file() {
+            Destination::File
+        } else if own.file_type().is_char_device()
+            && own.rdev() == fs::metadata("/dev/null")?.rdev()
+        {
+            Destination::Null
+        } else {
+            Destination::Pipe
+        })
     }
 
     pub(super) fn write(&mut self, bytes: &[u8]) -> io::Result<()> {

@@ -74,7 +74,7 @@ pub(crate) struct LeaveArgs {
     /// are lost
     #[arg(short, long)]
     force: bool,
-    /// On the last manager, discard the generated values that no backup contains
+    /// On the last manager, discard the generated values that no backup file contains
     #[arg(long, requires = "force")]
     discard_unsaved: bool,
     #[arg(long, help = dry_run::HELP)]
@@ -121,7 +121,7 @@ async fn preview_leave(client: &Client, args: &LeaveArgs) -> Result<(), Failure>
         if let Some(group) = status.group.as_ref().filter(|it| it.quorum.voters == 1)
             && !args.discard_unsaved
             && let Some(refusal) =
-                leave_refusal(&group.unsaved_secrets, group.autolock == Some(true))
+                leave_refusal(&group.secrets_not_in_a_file, group.autolock == Some(true))
         {
             return Err(Failure::refused(refusal));
         }
