@@ -150,7 +150,6 @@ async fn a_partial_update_rotates_only_what_it_asks_for() {
 async fn an_update_with_all_sections_replaces_the_settings() {
     let (_, client) = configured().await;
     let mut body: Value = SECTIONS.into_iter().map(|name| (name, json!({}))).collect();
-    body["CAConfig"]["ForceRotate"] = json!(3);
     let mut expected = json!({
         "Name": "default",
         "Labels": {},
