@@ -208,12 +208,11 @@ impl Versions<'_> {
     /// Returns true if an operator must choose between a task's data and the managers' data.
     pub(crate) fn awaits_decision(self, object: PayloadId<'_>) -> bool {
         let mut tasks = self.state.tasks_with(object);
-        let mut kept = self.state.unsaved().kept().iter().flat_map(|it| &it.values);
         tasks.any(|task| {
             self.overwrite_blockers(task)
                 .iter()
                 .any(|(blocked, _)| blocked.id == object.id)
-        }) || kept.any(|value| value.object_id == object.id)
+        })
     }
 }
 

@@ -4,7 +4,7 @@
 //! record in [`Cluster::kept_values`] tells the daemon to do so. Only saving or discarding a value
 //! removes it from the record, even if the daemon has lost its copy.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use prost::Message;
 
@@ -53,6 +53,22 @@ impl<'a> UnsavedValues<'a> {
         })
     }
 
+    /// Returns the node ID and version of each of an object's recorded values that is reported as a
+    /// running task's newer data. `secret ps` shows those values, and offers to roll them back.
+    pub(crate) fn in_running_tasks(self, object: PayloadId<'_>) -> BTreeSet<(String, u64)> {
+        let mut found = BTreeSet::new();
+        for KeptValues {
+            node_id, values, ..
+        } in self.kept()
+        {
+            let detached = BTreeSet::from_iter(self.detached(node_id).map(HeldValue::key));
+            let running = (values.iter())
+                .filter(|it| it.object_id == object.id && !detached.contains(&it.key()));
+            found.extend(running.map(|it| (node_id.clone(), it.version)));
+        }
+        found
+    }
+
     /// Returns the recorded values whose copy a node has lost, according to its report.
     pub fn newly_gone(self, node_id: &str, report: &HeldValues) -> Vec<HeldValue> {
         let mut gone: BTreeMap<_, _> = (self.kept_by(node_id).iter())
@@ -97,16 +113,13 @@ impl<'a> UnsavedValues<'a> {
 
     fn needs_no_record(self, node_id: &str, value: &HeldValue) -> bool {
         let object = PayloadId::new(value.kind(), &value.object_id);
-        let decided_at = self.state.history(object).and_then(|it| it.decided_at);
         let task = self.state.task(&value.task_id);
         let task = task.filter(|task| objects_of(task).any(|it| it == object));
         // Without a digest, the number shows that the managers assigned this version themselves.
         let is_assigned = value.digest.is_empty()
             && task.is_some_and(|task| wanted_version(task, object.id) == value.version);
-        // An operator has already chosen to overwrite the task's file.
-        let is_overwritten = !value.is_detached && self.is_after_recovery(node_id, decided_at);
         // The node isn't told about values that are gone, so this doesn't reveal a match.
-        is_assigned || is_overwritten || value.is_gone && self.has_saved(node_id, value)
+        is_assigned || value.is_gone && self.has_saved(node_id, value)
     }
 
     /// Returns true if a recorded value belongs to this secret or config, or to an earlier one with
@@ -173,12 +186,12 @@ impl State {
         Some(self.set_cluster(cluster))
     }
 
-    /// Releases the values that a change to a secret or config has saved. If the change
-    /// `is_decision` to overwrite newer data, this releases all of the object's values.
+    /// Releases the values that a change to a secret or config has saved, and the `discarded` ones,
+    /// by node ID and version. An update never discards a value, because a script may have sent it.
     pub(crate) fn release_values_of(
         &mut self,
         object: PayloadId<'_>,
-        is_decision: bool,
+        discarded: &BTreeSet<(String, u64)>,
     ) -> Option<Change> {
         self.release_values(|unsaved, node_id, value| {
             // A node may learn that its digest matches only if it would receive the value anyway.
@@ -188,9 +201,11 @@ impl State {
                         || unsaved.knows_name(node_id, value)
                             && unsaved.earlier_version_with(value).is_none())
             };
-            // A secret that was created again doesn't overwrite the lost secret.
-            unsaved.is_named_like(value, object)
-                && (is_decision && value.object_id == object.id || is_saved())
+            let is_discarded = || {
+                value.object_id == object.id
+                    && discarded.contains(&(node_id.to_owned(), value.version))
+            };
+            unsaved.is_named_like(value, object) && (is_discarded() || is_saved())
         })
     }
 }

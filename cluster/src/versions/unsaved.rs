@@ -269,7 +269,7 @@ impl<'a> UnsavedValues<'a> {
             .filter(move |value| self.is_named_like(value, object))
     }
 
-    pub(super) fn is_after_recovery(self, node_id: &str, time: Option<Timestamp>) -> bool {
+    fn is_after_recovery(self, node_id: &str, time: Option<Timestamp>) -> bool {
         let since = self
             .state
             .node(node_id)

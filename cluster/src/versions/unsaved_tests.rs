@@ -269,26 +269,34 @@ fn kept(state: &State) -> Vec<bool> {
 }
 
 #[test]
-fn a_kept_value_stays_until_it_is_saved_or_overwritten() {
-    for (last, keep_newer) in [
-        (Change::Data(b"newer".to_vec()), true),
-        (Change::Data(b"other".to_vec()), false),
-        (Change::Rollback(1), false),
-    ] {
-        let mut state = recovered();
-        assert!(connect(&mut state, vec![newer()], false).is_clear());
-        // Without a task that uses the secret, a match would also need an approval.
-        if !keep_newer {
-            run(&mut state, report("w1", "t1", TaskState::Failed)).unwrap();
-        }
-        // This version reuses the lost value's number.
-        change(&mut state, "s1", Change::Data(b"wrong".to_vec()), true);
-        run(&mut state, create_secret("s2", "other", b"x")).unwrap();
-        change(&mut state, "s2", Change::Data(b"newer".to_vec()), false);
-        approve(&mut state);
+fn a_kept_value_stays_until_it_is_saved() {
+    let mut state = recovered();
+    assert!(connect(&mut state, vec![newer()], false).is_clear());
+    // This version reuses the lost value's number.
+    change(&mut state, "s1", Change::Data(b"wrong".to_vec()), true);
+    run(&mut state, create_secret("s2", "other", b"x")).unwrap();
+    change(&mut state, "s2", Change::Data(b"newer".to_vec()), false);
+    approve(&mut state);
+    assert_eq!(kept(&state), [false]);
+    change(&mut state, "s1", Change::Data(b"newer".to_vec()), true);
+    assert!(state.unsaved().kept().is_empty());
+}
+
+#[test]
+fn changing_a_secret_does_not_discard_the_value_of_a_task_that_ended() {
+    let mut state = recovered();
+    // An update from before the node rejoined doesn't discard the value either.
+    change(&mut state, "s1", Change::Data(b"early".to_vec()), false);
+    let value = HeldValue {
+        version: 9,
+        ..newer()
+    };
+    assert!(connect(&mut state, vec![value], false).is_clear());
+    run(&mut state, report("w1", "t1", TaskState::Failed)).unwrap();
+    let [same, other] = ["early", "other"].map(|data| Change::Data(data.into()));
+    for one in [same, other, Change::Rollback(1)] {
+        change(&mut state, "s1", one, false);
         assert_eq!(kept(&state), [false]);
-        change(&mut state, "s1", last, keep_newer);
-        assert!(state.unsaved().kept().is_empty());
     }
 }
 

@@ -70,21 +70,26 @@ impl State {
                 return Err(Refusal::invalid("a secret or config is listed twice")
                     .hint("specify only one new version for each"));
             }
-            steps.push(self.check_change(change, author, stamp)?);
+            let is_rollback = matches!(change.change, Some(Wanted::Rollback(_)));
+            steps.push((self.check_change(change, author, stamp)?, is_rollback));
         }
         let mut effect = Effect::default();
-        for mut step in steps {
+        for (mut step, is_rollback) in steps {
             effect.current_versions.push(step.history.current);
             let id = step.object_id.clone();
             let object = PayloadId::new(step.kind, &id);
             let decided_at = self.history(object).and_then(|history| history.decided_at);
-            let is_decision = step.history.decided_at != decided_at;
+            let discarded = if is_rollback && step.history.decided_at != decided_at {
+                self.unsaved().in_running_tasks(object)
+            } else {
+                BTreeSet::new()
+            };
             let change = match step.supplied.take() {
                 Some(data) => self.store_supplied(step, &data, &op.digest_key, stamp),
                 None => self.store_step(step, &op.digest_key, stamp),
             };
             effect.changes.extend(change);
-            (effect.changes).extend(self.release_values_of(object, is_decision));
+            (effect.changes).extend(self.release_values_of(object, &discarded));
         }
         Ok(effect)
     }

@@ -177,7 +177,64 @@ fn a_container_that_crashes_after_the_approval_loses_nothing() -> Result<()> {
         cluster.crash()?;
         cluster.prints("db", "old-a")?;
         cluster.finds(IN_MEMORY)?;
+        // Provisioning that runs again, or an attempt to repair the worker, erases nothing.
+        write(&cluster.manager.cli, "secret update pw", "old")?;
+        let error = cluster.worker.docker.fails(&["swarm", "leave"])?;
+        ensure!(error.contains("waxseal node export-values"), "{error}");
+        cluster.finds(IN_MEMORY)?;
         cluster.save()
+    })
+}
+
+#[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
+fn a_rollback_discards_the_value_of_a_running_task() -> Result<()> {
+    play("kept-rollback", false, |cluster| {
+        cluster.lose_changes()?;
+        cluster.restore()?;
+        for line in ["secret rollback pw --to 1", "config rollback conf --to 1"] {
+            cluster.manager.cli.ok_line(&format!("{line} --detach"))?;
+        }
+        cluster.prints("db", "old-a")?;
+        cluster.finds(None)
+    })
+}
+
+#[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
+fn an_export_from_a_restarted_worker_is_imported_after_a_crash() -> Result<()> {
+    play("kept-export", false, |cluster| {
+        cluster.lose_changes()?;
+        cluster.restore()?;
+        cluster.worker.restart()?;
+        let values = eventually("the worker exports the value", SOON, || {
+            let values = cluster.worker.cli.ok_line("node export-values -")?;
+            ensure!(values.contains("bmV3"), "it has no copy");
+            Ok(values)
+        })?;
+        cluster.crash()?;
+        cluster.finds(Some("secret pw, which is now lost"))?;
+        let import = ["node", "import-values", "-"];
+        let said = cluster
+            .manager
+            .cli
+            .run_with_input(&import, values.as_bytes())?;
+        ensure!(said.out().contains("saved secret pw"), "{said:?}");
+        cluster.finds(Some("config conf, which is now lost"))
+    })
+}
+
+#[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
+fn a_node_forgets_the_values_of_its_previous_cluster() -> Result<()> {
+    play("kept-moved", false, |cluster| {
+        cluster.lose_changes()?;
+        let (manager, worker) = (cluster.manager, &*cluster.worker);
+        worker.cli.ok_line("swarm leave")?;
+        manager.init(&[])?;
+        worker.join(&manager.worker_token()?, &manager.remote())?;
+        ensure!(manager.cli.ok_line("node returns --quiet")?.is_empty());
+        cluster.finds(None)
     })
 }
 
@@ -240,12 +297,10 @@ fn a_lost_value_is_reported_until_it_is_discarded() -> Result<()> {
         cluster.worker.restart()?;
         cluster.finds(Some("config conf, secret pw, which is now lost"))?;
         let cli = &cluster.manager.cli;
-        cli.ok_line("config rollback --detach conf --to 1")?;
-        cluster.finds(Some("value of secret pw, which is now lost"))?;
         let id = cli.ok_line("node returns --quiet")?;
         cli.ok_line(&format!("node rm --force {id}"))?;
         cli.fails(&["node", "approve", &id])?;
-        cluster.finds(Some("value of secret pw, which is now lost"))?;
+        cluster.finds(Some("config conf, secret pw, which is now lost"))?;
         cli.ok_line(&format!("node approve --discard-unsaved {id}"))?;
         cluster.finds(None)
     })
