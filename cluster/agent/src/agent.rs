@@ -12,7 +12,7 @@ use crate::{
     context::{AgentConfig, AgentContext},
     node_certificate::{history::keep_records, rejoin::check_manager, token_rejoin::Rejoins},
     session::{
-        held_values::{RunningFile, running_files},
+        held_values::{RunningFile, forget_held_values, running_files},
         hold_sessions,
         managers::ManagerAddress,
     },
@@ -113,6 +113,11 @@ impl Agent {
         Box::pin(async move { running_files(&context).await.map_err(|it| it.to_string()) })
     }
 
+    /// Returns true if the agent has values in memory that the managers lost in a recovery.
+    pub fn has_kept_values(&self) -> bool {
+        self.context.kept.lock().values().next().is_some()
+    }
+
     /// Returns a handle for requesting certificate renewals.
     pub fn renewals(&self) -> Renewals {
         Renewals(Arc::clone(&self.context))
@@ -165,6 +170,7 @@ impl Agent {
         abort_and_wait(self.renewals).await;
         abort_and_wait(self.identities).await;
         self.context.identities.clear();
+        forget_held_values(&self.context.identities);
         left
     }
 }

@@ -30,7 +30,7 @@ pub use node_certificate::rejoin::{
 };
 pub use node_certificate::token_rejoin::Rejoins;
 pub use node_certificate::withdraw::Withdrawal;
-pub use session::held_values::RunningFile;
+pub use session::held_values::{RunningFile, forget_held_values};
 pub use session::managers::ManagerAddress;
 pub use session::node_description::{HostFacts, NodeSettings};
 pub use status::{AgentStatus, RejoinStatus, RenewalStatus, SessionStatus};

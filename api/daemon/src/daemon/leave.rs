@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use tokio::time::Instant;
+use waxseal_agent::forget_held_values;
 use waxseal_api::{ClusterError, LeaveMode};
 use waxseal_autolock::{LocalNodeEvent, LocalNodeState};
 use waxseal_cluster::{
@@ -57,6 +58,10 @@ const HANDING_OVER: &str = "this node did not leave, because the other managers 
     its data; wait until `waxseal status` shows that it is a worker, or repeat this command within \
     a minute to leave anyway, which can lose audit records and cost the swarm its quorum";
 
+const KEEPS_VALUES: &str = "this node did not leave, because it may have the only copy of secrets \
+    or configs that the managers lost in a recovery; save them with `waxseal node export-values \
+    FILE`, or add `--force` to discard them";
+
 impl Daemon {
     /// Leaves the cluster and removes all its files.
     pub(crate) async fn leave_cluster(&self, mode: LeaveMode) -> Result<(), ClusterError> {
@@ -87,6 +92,9 @@ impl Daemon {
                 return Err(manager_leave_error(
                     member.local_manager.manager().as_deref(),
                 ));
+            }
+            Control::Member(member) if !force && member.agent.has_kept_values() => {
+                return Err(ClusterError::LeaveRefused(KEEPS_VALUES.to_owned()));
             }
             Control::Error if !force && self.view().state_copy != StateCopy::None => {
                 let refused = failed_manager_leave_error(&self.view().error);
@@ -230,6 +238,7 @@ impl Daemon {
     /// Removes the tasks of a node that isn't running.
     pub(super) async fn remove_tasks(&self) {
         self.context.identities.clear();
+        forget_held_values(&self.context.identities);
         let executor = &self.context.executor;
         let tasks = match executor.adopt().await {
             Ok(tasks) => tasks,

@@ -23,7 +23,7 @@ use waxseal_mount::start_time;
 use waxseal_secrets::{Kind, target_path};
 use waxseal_wire::{assignments::AssignedSet, limits::SERVER_MESSAGE_LIMIT};
 
-use crate::{context::AgentContext, status::SessionStatus};
+use crate::{TaskIdentities, context::AgentContext, status::SessionStatus};
 
 const FILE: &str = "held-values.pb";
 /// Extension of the temporary file. A leftover file means that the last update didn't finish.
@@ -169,7 +169,12 @@ fn current(context: &AgentContext, set: Option<&AssignedSet>) -> HeldValues {
         None => load(&context.identities.exec_root_file(FILE)),
     };
     for value in &mut held.values {
-        value.is_detached |= task_state(context, value) > Some(TaskState::Running);
+        // Nothing reports on a task in the saved list until the node has a session.
+        let has_exited = set.is_none()
+            && !value.is_container
+            && context.has_adopted.load(Ordering::Acquire)
+            && context.executor.process(&value.task_id).is_none();
+        value.is_detached |= has_exited || task_state(context, value) > Some(TaskState::Running);
     }
     held
 }
@@ -188,6 +193,18 @@ fn load(path: &Path) -> HeldValues {
     HeldValues {
         is_partial: loaded.is_none() || path.with_extension(UNFINISHED).exists(),
         ..loaded.unwrap_or_default()
+    }
+}
+
+/// Deletes the saved list when a node leaves, so that its next cluster doesn't get it.
+pub fn forget_held_values(identities: &TaskIdentities) {
+    let path = identities.exec_root_file(FILE);
+    for path in [path.with_extension(UNFINISHED), path] {
+        if let Err(error) = fs::remove_file(path)
+            && error.kind() != io::ErrorKind::NotFound
+        {
+            tracing::warn!(%error, "failed to delete the list of secrets and configs that tasks use");
+        }
     }
 }
 

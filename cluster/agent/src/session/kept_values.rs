@@ -42,7 +42,7 @@ impl KeptValues {
         self.0.retain(|key, _| listed.contains(key));
     }
 
-    pub(super) fn values(&self) -> impl Iterator<Item = &HeldValue> {
+    pub(crate) fn values(&self) -> impl Iterator<Item = &HeldValue> {
         self.0.values().map(|kept| &kept.value)
     }
 

@@ -180,11 +180,18 @@ impl<'a> Plan<'a> {
                         .any(|it| (&it.object_id, it.version) == (&value.object_id, value.version))
                 };
                 let sources = exports.iter().filter(has_value);
+                // A daemon that has restarted no longer knows the version of a task's file.
                 let copies = sources.flat_map(|it| &it.values).filter(|it| {
-                    (it.is_config, &it.name) == (value.is_config, &value.name)
-                        && (&it.object_id, it.version) == (&value.object_id, value.version)
+                    (it.is_config, &it.name, &it.object_id)
+                        == (value.is_config, &value.name, &value.object_id)
+                        && (it.version == value.version
+                            || value.is_gone
+                                && !value.is_template
+                                && it.tasks.contains(&value.task))
                 });
-                match copies.max_by_key(|it| it.tasks.contains(&value.task)) {
+                match copies
+                    .max_by_key(|it| (it.version == value.version, it.tasks.contains(&value.task)))
+                {
                     Some(exported) => saves.push(Save {
                         exported,
                         task: &value.task,
