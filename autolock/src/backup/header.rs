@@ -326,6 +326,12 @@ impl Header {
             })
     }
 
+    /// Returns true if a passphrase or a recipient's secret key can decrypt the backup.
+    pub fn has_recipients(&self) -> bool {
+        let is_recipient = |it: &Stanza| [KEY_STANZA, PASSPHRASE_STANZA].contains(&&*it.words[0]);
+        self.stanzas.iter().any(is_recipient)
+    }
+
     /// Describes the kinds of identities that can decrypt the backup.
     pub fn openers(&self) -> String {
         let kinds = [

@@ -11,7 +11,7 @@ use waxseal_client::{Client, next_body_chunk};
 use waxseal_cluster::counted;
 
 use super::{
-    folder,
+    folder::{self, Traits},
     new_file::NewFile,
     openers::SealFlags,
     stdout::{Destination, Stdout},
@@ -76,8 +76,11 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
             .await?
             .group
             .and_then(|group| group.backup_mark);
-        let mark = mark.as_deref().and_then(ClusterMark::parse);
-        let old = remove_old(&args.file, &path, mark.as_ref(), keep, true)?;
+        let new = Traits {
+            mark: mark.as_deref().and_then(ClusterMark::parse),
+            has_recipients: !body.recipients.is_empty(),
+        };
+        let old = remove_old(&args.file, &path, &new, keep, true)?;
         let removals = old.iter().map(|path| format!("remove {}", path.display()));
         let write = [format!("write {}", path.display())];
         return dry_run::would(args.format, write.into_iter().chain(removals));
@@ -125,10 +128,7 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
     new.finish().map_err(failed)?;
     record_backup_stored(client, version, Destination::File).await;
     let removed = match args.keep {
-        Some(keep) => {
-            let mark = folder::mark_of(&path);
-            remove_old(&args.file, &path, mark.as_ref(), keep, false)?
-        }
+        Some(keep) => remove_old(&args.file, &path, &Traits::read(&path), keep, false)?,
         None => Vec::new(),
     };
     match args.format {
@@ -165,12 +165,12 @@ async fn unused_path<T>(
 fn remove_old(
     dir: &Path,
     written: &Path,
-    mark: Option<&ClusterMark>,
+    new: &Traits,
     keep: u32,
     dry_run: bool,
 ) -> Result<Vec<PathBuf>, Failure> {
     let keep = usize::try_from(keep).unwrap_or(usize::MAX);
-    let pruned = folder::prune(dir, written, mark, keep, now(), dry_run).map_err(|error| {
+    let pruned = folder::prune(dir, written, new, keep, now(), dry_run).map_err(|error| {
         if dry_run {
             return Failure::refused(format!("cannot read {}: {error}", dir.display()));
         }

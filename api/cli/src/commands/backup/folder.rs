@@ -42,30 +42,48 @@ fn parse_backup_time(text: &str) -> Option<OffsetDateTime> {
     (time.year() >= 0 && name(time)? == text).then_some(time)
 }
 
-/// Returns the cluster that wrote a backup, or `None` if its header is unmarked or unreadable.
-pub(super) fn mark_of(path: &Path) -> Option<ClusterMark> {
-    let (header, _) = read_header(&mut File::open(path).ok()?).ok()?;
-    header.mark()
+/// What pruning needs to know about a backup.
+pub(super) struct Traits {
+    /// The cluster that wrote the backup, if it's known.
+    pub(super) mark: Option<ClusterMark>,
+    /// True if the backup opens without the unlock key.
+    pub(super) has_recipients: bool,
+}
+
+impl Traits {
+    /// Reads a backup's header. An unreadable file has no mark.
+    pub(super) fn read(path: &Path) -> Traits {
+        let header = File::open(path)
+            .and_then(|mut file| read_header(&mut file))
+            .ok();
+        Traits {
+            mark: header.as_ref().and_then(|(header, _)| header.mark()),
+            has_recipients: header.is_some_and(|(header, _)| header.has_recipients()),
+        }
+    }
 }
 
 /// Removes the cluster's abandoned unfinished files, and its oldest automatically named backups
-/// until `keep` remain. A file belongs to the cluster only if it has the mark `own`.
+/// until `keep` remain. A file belongs to the cluster only if it has the mark of `new`.
 ///
 /// Both `written` and the newest backup are always kept; otherwise, two managers could remove each
 /// other's backups. Files dated in the future are neither removed nor counted, because a clock was
 /// wrong and their real age is unknown.
 ///
+/// The newest backup that opens without the unlock key is kept too, because the cluster relies on it
+/// after that key is replaced.
+///
 /// A dry run removes nothing, and counts `written` even though it doesn't exist.
 pub(super) fn prune(
     folder: &Path,
     written: &Path,
-    own: Option<&ClusterMark>,
+    new: &Traits,
     keep: usize,
     now: OffsetDateTime,
     dry_run: bool,
 ) -> io::Result<Pruned> {
     let mut pruned = Pruned::default();
-    let mut backups = Vec::new();
+    let (own, mut backups) = (new.mark.as_ref(), Vec::new());
     for entry in fs::read_dir(folder)? {
         let entry = entry?;
         let (name, path) = (entry.file_name(), entry.path());
@@ -77,7 +95,10 @@ pub(super) fn prune(
         if !entry.file_type().is_ok_and(|kind| kind.is_file()) {
             continue;
         }
-        let mark = mark_of(&path);
+        let Traits {
+            mark,
+            has_recipients,
+        } = Traits::read(&path);
         let is_own = own.is_some() && mark.as_ref() == own;
         if unfinished.is_some() {
             if is_own && !dry_run {
@@ -93,16 +114,21 @@ pub(super) fn prune(
         } else if time - now > CLOCK_TOLERANCE && path != written {
             pruned.postdated.push(path);
         } else {
-            backups.push(path);
+            backups.push((path, has_recipients));
         }
     }
-    backups.extend(dry_run.then(|| written.to_owned()));
+    backups.extend(dry_run.then(|| (written.to_owned(), new.has_recipients)));
     backups.sort_unstable();
     pruned.unknown.sort_unstable();
     let surplus = backups.len().saturating_sub(keep);
+    let spared = backups
+        .iter()
+        .rfind(|(_, has_recipients)| *has_recipients)
+        .cloned();
     backups.pop();
-    backups.retain(|path| path != written);
-    for path in backups.into_iter().take(surplus) {
+    backups.retain(|(path, _)| path != written);
+    backups.truncate(surplus);
+    for (path, _) in backups.into_iter().filter(|it| Some(it) != spared.as_ref()) {
         if !dry_run {
             remove(&path)?;
         }
@@ -114,7 +140,7 @@ pub(super) fn prune(
 #[cfg(test)]
 mod tests {
     use time::macros::datetime;
-    use waxseal_autolock::backup::{FileKey, seal_header, seal_marked_header};
+    use waxseal_autolock::backup::{FileKey, Recipient, seal_header, seal_marked_header};
 
     use super::*;
 
@@ -139,7 +165,7 @@ mod tests {
     }
 
     fn keep(folder: &Path, written: &Path, count: usize) -> Pruned {
-        prune(folder, written, Some(&own()), count, NOW, false).unwrap()
+        prune(folder, written, &Traits::read(written), count, NOW, false).unwrap()
     }
 
     #[test]
@@ -160,7 +186,15 @@ mod tests {
             .join("waxseal-20240103T000000Z.backup.unfinished");
         fs::copy(&others[4], &unfinished).unwrap();
         let [oldest, _, written] = [4, 3, 0].map(|days| backup(dir.path(), Duration::days(days)));
-        let unmarked_run = prune(dir.path(), &written, None, 1, NOW, false).unwrap();
+        let unmarked_run = prune(
+            dir.path(),
+            &written,
+            &Traits::read(&others[0]),
+            1,
+            NOW,
+            false,
+        )
+        .unwrap();
         assert!(unmarked_run.removed.is_empty());
         let pruned = keep(dir.path(), &written, 2);
         assert_eq!(pruned.removed, [oldest]);
@@ -195,6 +229,20 @@ mod tests {
         assert!(written.ends_with("waxseal-20260301T020000Z.backup"));
         assert_eq!(keep(folder, &written, 2).removed, [oldest]);
         assert_eq!(fs::read_dir(folder).unwrap().count(), foreign.len() + 4);
+    }
+
+    #[test]
+    fn the_last_backup_that_opens_without_the_unlock_key_remains() {
+        let dir = tempfile::tempdir().unwrap();
+        let recipient = Recipient::from_parts(vec!["X25519".to_owned()], [9; 32]).unwrap();
+        let sealed = seal_marked_header(
+            &own(),
+            &FileKey::new(&[1; 16]),
+            &[(recipient, [3; 32].into())],
+        );
+        let [first, _] = [4, 3].map(|days| write(dir.path(), Duration::days(days), &sealed));
+        let [second, _, written] = [2, 1, 0].map(|days| backup(dir.path(), Duration::days(days)));
+        assert_eq!(keep(dir.path(), &written, 2).removed, [first, second]);
     }
 
     #[test]
