@@ -33,7 +33,7 @@ use waxseal_daemon::{Disk, OsDisk};
 
 use crate::{
     args::{Args, Command},
-    commands::{audit, completions, manual, secret, service},
+    commands::{audit, backup, completions, manual, secret, service},
     failure::{Failure, runtime_failure},
 };
 
@@ -109,6 +109,8 @@ fn run(args: Args, line: &[OsString], underlay: fn() -> Underlay) -> Result<(), 
         Command::Console(console) => block_on(console::run(console, args.context, args.hosts)),
         Command::Completions(shell) => completions::run(&shell, command()),
         Command::Manual(manual) => manual::run(&manual, command()),
+        Command::Backup(backup::Command::Verify(verify)) => backup::verify::run(&verify),
+        Command::Backup(backup::Command::Extract(extract)) => backup::extract::run(&extract),
         Command::Audit(audit::Command::Verify(verify)) => audit::verify::run(&verify),
         Command::Secret(secret::Command::Seal(seal)) if seal.has_key() => seal.run_offline(),
         command => block_on(async {

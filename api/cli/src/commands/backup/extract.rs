@@ -69,7 +69,7 @@ struct Listed<'a> {
     created_at: Option<String>,
 }
 
-pub(super) fn run(args: &Args) -> Result<(), Failure> {
+pub(crate) fn run(args: &Args) -> Result<(), Failure> {
     let (_, state) = file::open(&args.file, &args.open)?.read_state(&args.file)?;
     let mut objects = stored_objects(&state);
     if let Some(name) = &args.name {

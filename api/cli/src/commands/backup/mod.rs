@@ -1,7 +1,7 @@
 //! `waxseal backup`.
 
 mod create;
-mod extract;
+pub(crate) mod extract;
 mod file;
 mod folder;
 mod new_file;
@@ -9,7 +9,7 @@ mod next_steps;
 mod openers;
 mod restore;
 mod stdout;
-mod verify;
+pub(crate) mod verify;
 
 use waxseal_client::Client;
 

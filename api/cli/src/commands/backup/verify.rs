@@ -26,7 +26,7 @@ pub(crate) struct Args {
     file: PathBuf,
 }
 
-pub(super) fn run(args: &Args) -> Result<(), Failure> {
+pub(crate) fn run(args: &Args) -> Result<(), Failure> {
     let opened = file::open(&args.file, &args.open)?;
     let openers = opened.header.openers();
     let (head, state) = opened.read_state(&args.file)?;
