@@ -27,6 +27,9 @@ use crate::files::locked_pages::Mapping;
 /// By device and inode number. A mapping keeps its file system alive, so the numbers aren't reused.
 static FILES: Mutex<Files> = Mutex::new(BTreeMap::new());
 
+/// The part of `RLIMIT_MEMLOCK` that stays free, because a manager can't start without locking a key.
+const RESERVE_BYTES: usize = 32 << 10;
+
 type Files = BTreeMap<(u64, u64), MappedFile>;
 
 struct MappedFile {
@@ -45,9 +48,15 @@ pub fn lock_container_files(pid: u32, data_root: &Path) -> io::Result<()> {
     let mut files = lock(&FILES);
     let mounts = MountTable::read(File::open(format!("/proc/{pid}/mountinfo"))?)?;
     let containers = data_root.join("containers");
+    // The table has resolved paths, and this directory may be a link to another disk.
+    let containers = [
+        containers.canonicalize().unwrap_or(containers.clone()),
+        containers,
+    ];
     let mounts: Vec<_> = (mounts.all())
         .filter(|it| it.is_tmpfs && it.root == Path::new("/"))
-        .filter(|it| it.path.starts_with(&containers) && it.path.ends_with(ENGINE_DIRECTORY))
+        .filter(|it| it.path.ends_with(ENGINE_DIRECTORY))
+        .filter(|it| containers.iter().any(|dir| it.path.starts_with(dir)))
         .collect();
     let devices: BTreeSet<_> = mounts.iter().map(|mount| mount.device).collect();
     files.retain(|(device, _), _| devices.contains(device));
@@ -62,7 +71,7 @@ pub fn lock_container_files(pid: u32, data_root: &Path) -> io::Result<()> {
         }
     }
     for file in files.values_mut().filter(|file| !file.is_locked) {
-        let locked = file.mapping.lock();
+        let locked = file.mapping.lock_with_reserve(RESERVE_BYTES);
         file.is_locked = locked.is_ok();
         result = result.and(locked);
     }
@@ -124,6 +133,6 @@ fn map(file: &File) -> io::Result<MappedFile> {
     let len = fstat(file)?.st_size.clamp(0, MAX_BYTES) as usize;
     // An empty file has no pages, but its mapping still reserves its numbers.
     let mapping = Mapping::new(file.as_fd(), len.max(1))?;
-    let is_locked = len == 0 || mapping.lock().is_ok();
+    let is_locked = len == 0 || mapping.lock_with_reserve(RESERVE_BYTES).is_ok();
     Ok(MappedFile { mapping, is_locked })
 }

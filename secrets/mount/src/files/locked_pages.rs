@@ -10,7 +10,7 @@ use std::path::Path;
 use std::ptr;
 
 use rustix::fs::{Dir, FileType, Mode, OFlags};
-use rustix::mm::{MapFlags, ProtFlags, mlock, mmap, munmap};
+use rustix::mm::{MapFlags, ProtFlags, mlock, mmap, mmap_anonymous, munmap};
 
 /// Locks a buffer's pages in memory for the lifetime of the process, subject to `RLIMIT_MEMLOCK`.
 /// Pages that are shared with a forked child stay locked.
@@ -55,6 +55,15 @@ impl Mapping {
     pub(crate) fn lock(&self) -> io::Result<()> {
         // SAFETY: the range belongs to this mapping.
         Ok(unsafe { mlock(self.start, self.len) }?)
+    }
+
+    /// Like [`lock`](Self::lock), but fails unless `len` more bytes could be locked afterward.
+    pub(crate) fn lock_with_reserve(&self, len: usize) -> io::Result<()> {
+        // SAFETY: the kernel chooses the address, so no other memory is affected.
+        let start =
+            unsafe { mmap_anonymous(ptr::null_mut(), len, ProtFlags::READ, MapFlags::PRIVATE) }?;
+        let reserve = Self { start, len };
+        reserve.lock().and_then(|()| self.lock())
     }
 
     /// Fills `buffer` from the start of the mapping. The kernel copies the data, so a truncated
