@@ -92,6 +92,15 @@ pub(super) fn detach(host: &Host, keeps_engine: bool) -> Vec<Step> {
 
 /// Returns true if an `attach` or `detach` was interrupted.
 pub(super) fn is_partially_attached(host: &Host) -> bool {
+    let is_update = |step: &Step| match step {
+        Step::Write { path, .. } => path.exists(),
+        step => *step == RELOAD,
+    };
+    needs_attach(host) && !attach(host).iter().all(is_update)
+}
+
+/// Returns true if the host was attached, but `attach` has steps left, such as after an upgrade.
+pub(super) fn needs_attach(host: &Host) -> bool {
     has_attach_units(host) && host.foreign_unit().is_none() && !attach(host).is_empty()
 }
 
@@ -278,6 +287,15 @@ mod tests {
                 machine.assert_detached();
             }
         }
+    }
+
+    #[test]
+    fn a_unit_from_an_earlier_release_is_updated_without_a_restart() {
+        let mut machine = Machine::new();
+        machine.take(&attach(&machine.host));
+        fs::write(machine.host.unit(ENGINE_SERVICE), "[Unit]\n").unwrap();
+        assert!(needs_attach(&machine.host) && !is_partially_attached(&machine.host));
+        assert!(!restarts_daemon(&attach(&machine.host)));
     }
 
     #[test]

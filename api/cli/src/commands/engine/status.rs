@@ -21,6 +21,8 @@ use crate::{
 const LIST_TIMEOUT: Duration = Duration::from_secs(5);
 const HALFWAY: &str = "the engine is only partially attached; run `waxseal engine attach` or `waxseal engine \
      detach` to finish";
+const OUTDATED: &str = "the systemd units for the engine are out of date; run `waxseal engine \
+     attach` to update them, which doesn't restart anything";
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -43,6 +45,8 @@ pub(super) async fn run(client: &Client, args: &Args) -> Result<(), Failure> {
     let host = client.is_local().then(Host::read);
     if host.as_ref().is_some_and(plan::is_partially_attached) {
         output::note(format!("warning: {HALFWAY}"));
+    } else if host.as_ref().is_some_and(plan::needs_attach) {
+        output::note(format!("warning: {OUTDATED}"));
     }
     let mut raw = client.status().raw().await?;
     let mut raw = raw.get_mut("engine").map(Value::take).unwrap_or_default();

@@ -39,7 +39,6 @@ SocketUser=root
 SocketGroup={group}
 "
     );
-    // Both processes have the containers' secrets in their own memory. Tasks have other cgroups.
     let own_service = "[Unit]
 Wants=waxseal.socket
 After=waxseal.socket
@@ -47,8 +46,8 @@ PartOf=waxseal.socket
 
 [Service]
 Environment=WAXSEAL_ENGINE=unix:///run/docker.sock
-MemorySwapMax=0
 ";
+    // The engine has the containers' secrets in its own memory. Containers have other cgroups.
     let engine_service = "[Unit]
 Wants=waxseal.service
 After=waxseal.service
