@@ -11,7 +11,8 @@ use crate::{
 const OTHER_CREDENTIALS: &str = "\
 may still have other credentials. If you no longer trust this user, replace them:
 
-  The join tokens         waxseal swarm join-token --rotate manager (and worker)
+  The manager token       waxseal swarm join-token --rotate manager
+  The worker token        waxseal swarm join-token --rotate worker
   Other limited tokens    waxseal join-token ls, and then waxseal join-token revoke ID
   The unlock key          waxseal swarm unlock-key --rotate
   Another user's context  waxseal user rotate-ca
