@@ -29,7 +29,7 @@ const DEFAULT: &str = "default";
 /// Maximum size of `config.json` and `meta.json`.
 const MAX_FILE_BYTES: usize = 1 << 20;
 
-/// What a command is about, which determines how the context selected for `docker` affects it.
+/// What a command acts on. This determines whether it uses the selected Docker context.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Scope {
     /// The cluster. A remote context is never replaced with this host's cluster.

@@ -272,7 +272,7 @@ pub enum WarningCode {
     VariablesMissing,
     /// A manager was revoked or forcibly removed, and keys that it had are still in use.
     KeysExposed,
-    /// The last backup needs a replaced unlock key, or restoring it would disconnect the workers or
+    /// The last backup requires an old unlock key, or restoring it would disconnect the workers or
     /// bring back a replaced key.
     BackupOutdated,
     /// `waxseal swarm rotate-keys` has started, but hasn't replaced every key yet.
@@ -280,7 +280,7 @@ pub enum WarningCode {
     /// A disk that the daemon or its engine writes to is running out of space or inodes. A
     /// relocated `/var/lib/containerd` isn't checked.
     DiskFilling,
-    /// Other users have access to the data directory, and the daemon couldn't close it.
+    /// The daemon couldn't remove other users' access to the data directory.
     DataDirectoryOpen,
     /// No client has received the current unlock key, so you might not have a copy.
     UnlockKeyUndelivered,

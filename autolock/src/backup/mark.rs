@@ -8,7 +8,7 @@ pub(super) const MARK_STANZA: &str = "waxseal/cluster";
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClusterMark {
     cluster_id: String,
-    /// Tells a restored or recovered cluster from its original, which has the same ID.
+    /// Distinguishes a restored or recovered cluster from the original, which has the same ID.
     lineage: String,
 }
 

@@ -38,7 +38,7 @@ pub enum OutdatedBackup {
     NeedsOldKey,
     /// The backup lacks the floor of the trust history.
     #[error(
-        "the last backup is from before a change of the managers or the CA, so after a restore, \
+        "the last backup was created before the managers or the CA changed, so after a restore, \
          each worker would need `waxseal node rejoin`"
     )]
     StrandsWorkers,
@@ -131,9 +131,9 @@ pub fn leave_refusal(not_in_a_file: &[impl Borrow<str>], has_autolock: bool) -> 
     };
     Some(format!(
         "this node did not leave, because it is the last manager, and no backup file contains the \
-         generated value of {names}. Volumes may still need such a value, and a backup into a pipe \
-         doesn't count. To keep it, {backup}, and leave again. To discard it, run `waxseal swarm \
-         leave --force --discard-unsaved`."
+         generated value of {names}. Volumes may still need these values, and a piped backup \
+         isn't enough. To keep the values, {backup}, and try again. To discard them, run \
+         `waxseal swarm leave --force --discard-unsaved`."
     ))
 }
 

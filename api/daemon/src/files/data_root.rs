@@ -21,7 +21,7 @@ pub struct DataRoot {
     path: PathBuf,
     /// The lock is held for as long as this file is open.
     _lock: File,
-    /// The paths that couldn't be closed to other users.
+    /// The paths that couldn't be made private.
     left_open: Mutex<Vec<PathBuf>>,
 }
 
@@ -129,7 +129,7 @@ impl DataRoot {
         *self.left_open.lock() = left_open;
     }
 
-    /// Returns a path that couldn't be closed, and that other users can still access.
+    /// Returns a path that couldn't be made private, and that other users can still access.
     pub(crate) fn exposed_path(&self) -> Option<PathBuf> {
         let mut left_open = self.left_open.lock().clone().into_iter();
         left_open.find(|path| permissions::is_exposed(path))

@@ -1,4 +1,4 @@
-//! Closes the data root to other users, such as after a restore that lost its modes or owners.
+//! Removes other users' access to the data root, such as after a restore that lost its permissions.
 
 use std::{
     fs::{self, Metadata, Permissions},

@@ -37,8 +37,7 @@ If you specify a directory, the file gets a timestamped name. To check a backup,
 pub(crate) struct Args {
     #[command(flatten)]
     seal: SealFlags,
-    /// Keep this many of the cluster's automatically named backups in the directory, and remove its
-    /// older ones
+    /// Keep only this many of the cluster's newest automatically named backups in the directory
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     keep: Option<u32>,
     #[arg(long, value_enum, default_value_t, help = "Output format")]
@@ -203,7 +202,7 @@ async fn record_backup_stored(
     destination: Destination,
 ) {
     if destination == Destination::Null {
-        return output::note("warning: the backup doesn't count, because it went to /dev/null");
+        return output::note("warning: this doesn't count as a backup; the output is /dev/null");
     }
     let version = state_version
         .map(|version| version.to_string())
@@ -226,7 +225,7 @@ async fn record_backup_stored(
 fn not_received(error: io::Error) -> Failure {
     match error.kind() {
         io::ErrorKind::BrokenPipe => Failure::refused(
-            "the backup is incomplete, because the program that was reading it closed its input",
+            "the backup is incomplete, because the program reading it closed the pipe early",
         )
         .hint("fix that program's error, and create the backup again"),
         _ => Failure::refused(format!(

@@ -35,8 +35,8 @@ pub(crate) struct Args {
     /// Extract this version instead of the current one
     #[arg(long, value_name = "N")]
     version: Option<u64>,
-    /// Extract the value that was retained when the object was removed; use --retained=2 for the
-    /// removal before the last one
+    /// Extract the retained value of a removed secret or config; use --retained=2 for the
+    /// second most recent removal
     #[arg(long, value_name = "N", num_args = 0..=1, require_equals = true,
         default_missing_value = "1")]
     retained: Option<usize>,
@@ -76,7 +76,7 @@ pub(crate) fn run(args: &Args) -> Result<(), Failure> {
         objects.retain(|it| it.name.eq_ignore_ascii_case(name) || it.id() == Some(name));
         if objects.is_empty() {
             let text = format!("the backup has no secret or config named {name}");
-            return Err(Failure::refused(text).hint("use --list without a name to see what it has"));
+            return Err(Failure::refused(text).hint("use --list without a name to see all objects"));
         }
     }
     if args.list {
@@ -136,7 +136,7 @@ fn select<'a, 'b>(
             kind.as_str()
         ))
         .hint(format!(
-            "to extract what it has under that name, use {}",
+            "to extract another value with that name, use {}",
             Vec::from_iter(choices).join(", or ")
         ))
     })

@@ -98,7 +98,7 @@ pub(crate) fn create_private(file: &Path, data: &[u8]) -> Result<(), Failure> {
     let failure = |error| Failure::refused(format!("can't write {name}: {error}"));
     let mut new = NewFile::begin(file).map_err(failure)?.ok_or_else(|| {
         Failure::refused(format!("{name} already exists"))
-            .hint("if that isn't your earlier copy, choose another file name")
+            .hint("unless you already saved the value there, choose another file name")
     })?;
     let written = new.file.write_all(data).and_then(|()| new.finish());
     written.map_err(failure)?;

@@ -288,7 +288,8 @@ fn describe(host: &str, value: &UnsavedValue) -> String {
         format!("\n  The task has only the template's output. Save the original with `{save}`.")
     } else if value.is_gone {
         format!(
-            "\n  The node has lost it. Import an earlier export, or save a copy with `{save}`.\n  Then run `waxseal node returns` for the last step."
+            "\n  The node no longer has this value. Import an earlier export, or save a copy with \
+             `{save}`.\n  Then run `waxseal node returns` to see the last step."
         )
     } else if value.is_from_source {
         format!("\n  If its source is available, run `waxseal secret refresh {name}` instead.")

@@ -83,7 +83,7 @@ pub(crate) struct Args {
     task: TaskFlags,
     #[command(flatten)]
     wait: WaitArgs,
-    /// Command and its arguments; without --image, it must follow -- or start with /
+    /// Command and its arguments; without --image, the command must come after -- or start with /
     // Flags before the command's first word are parsed as `waxseal` flags, so that a misspelled
     // flag isn't run as a command.
     #[arg(trailing_var_arg = true, value_name = "COMMAND")]

@@ -16,7 +16,7 @@ use waxseal_cluster::{
 
 /// How long a record accumulates entries before it's written.
 const CERTIFICATE_INTERVAL: Duration = Duration::from_secs(4);
-/// The interval for what can go on forever: token requests, and the certificates of a crash loop.
+/// The interval for events that repeat indefinitely: token requests and crash loop certificates.
 const LONG_INTERVAL: Duration = Duration::from_secs(60);
 /// After this many records without a pause, a service's tasks are assumed to be in a crash loop.
 const MAX_QUICK_RECORDS: usize = 10;
