@@ -1,5 +1,5 @@
-//! Decides whether a backup still protects the cluster. Every command and page that says so, or
-//! acts on it, calls [`protection`].
+//! Decides whether a backup still protects the cluster. Every command and page that needs this
+//! answer calls [`protection`].
 
 use std::borrow::Borrow;
 

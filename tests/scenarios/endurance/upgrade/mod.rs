@@ -117,7 +117,7 @@ fn upgrade(release: &str, old_level: u32) -> Result<()> {
         }
         println!("the longest time without a write: {:?}", written.outage);
         for node in cluster.swarm.managers.nodes.iter().rev() {
-            node.docker.ok_line("swarm leave --force")?;
+            node.cli.ok_line("swarm leave --force --discard-unsaved")?;
         }
         Ok(())
     })

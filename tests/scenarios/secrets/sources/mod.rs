@@ -188,7 +188,7 @@ fn audited(node: &Waxseal, actions: &[&str]) -> Result<()> {
     })
 }
 
-/// Leaves the cluster, which stops the node's tasks.
+/// Leaves the cluster, which stops the node's tasks and discards its generated values.
 fn leave(node: &Waxseal) -> Result<()> {
-    ok(&node.docker, "swarm leave --force").map(drop)
+    ok(&node.cli, "swarm leave --force --discard-unsaved").map(drop)
 }

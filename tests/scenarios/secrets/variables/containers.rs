@@ -77,7 +77,9 @@ fn the_launcher_works_with_any_image_and_as_an_init_process() -> Result<()> {
         a_slow_launch_keeps_its_task_starting(scene, &swarm)?;
         unusable_values_are_rejected(node, &PRINT)?;
         a_template_reads_the_version_of_a_config_that_its_task_has(&swarm)?;
-        node.docker.ok_line("swarm leave --force").map(drop)
+        node.cli
+            .ok_line("swarm leave --force --discard-unsaved")
+            .map(drop)
     })
 }
 
