@@ -209,7 +209,9 @@ fn an_export_from_a_restarted_worker_is_imported_after_a_crash() -> Result<()> {
         cluster.worker.restart()?;
         let values = eventually("the worker exports the value", SOON, || {
             let values = cluster.worker.cli.ok_line("node export-values -")?;
-            ensure!(values.contains("bmV3"), "it has no copy");
+            let export: serde_json::Value = serde_json::from_str(&values)?;
+            let check = export["values"][0]["check"].as_u64();
+            ensure!(check > Some(0), "the worker hasn't reconnected");
             Ok(values)
         })?;
         cluster.crash()?;

@@ -70,8 +70,10 @@ struct Save<'a> {
     task: &'a str,
     /// The value that a node is waiting for, if any.
     awaited: Option<&'a UnsavedValue>,
-    /// False if this data replaces the newer data in all running tasks.
-    keep_newer: bool,
+    /// The running tasks whose newer data this replaces.
+    overwrites: Vec<&'a str>,
+    /// True if the operator chose this data over that of the other tasks.
+    is_preferred: bool,
 }
 
 impl Save<'_> {
@@ -97,7 +99,6 @@ pub(super) async fn run(client: &Client, args: &Args) -> Result<(), Failure> {
         plan.add_unlisted(&exports, name);
     }
     plan.add_newer(&exports, &tasks, &args.preferred);
-    plan.spare_kept(&waiting);
     for save in std::mem::take(&mut plan.saves) {
         let (name, mut has_changed) = (&save.exported.name, false);
         if !args.unlisted.contains(name) && save.awaited.is_none_or(|value| value.exists) {
@@ -180,13 +181,15 @@ impl<'a> Plan<'a> {
                         .any(|it| (&it.object_id, it.version) == (&value.object_id, value.version))
                 };
                 let sources = exports.iter().filter(has_value);
-                // A daemon that has restarted no longer knows the version of a task's file.
+                // A daemon that has restarted no longer knows the version of a task's file. Without
+                // a check, the managers have overwritten that file.
                 let copies = sources.flat_map(|it| &it.values).filter(|it| {
                     (it.is_config, &it.name, &it.object_id)
                         == (value.is_config, &value.name, &value.object_id)
                         && (it.version == value.version
                             || value.is_gone
                                 && !value.is_template
+                                && it.check != 0
                                 && it.tasks.contains(&value.task))
                 });
                 match copies
@@ -196,7 +199,8 @@ impl<'a> Plan<'a> {
                         exported,
                         task: &value.task,
                         awaited: Some(value),
-                        keep_newer: true,
+                        overwrites: Vec::new(),
+                        is_preferred: false,
                     }),
                     None if value.is_gone || unsaved::is_rendered(value) => {}
                     None => lacking = Some((&node.hostname, value)),
@@ -239,7 +243,8 @@ impl<'a> Plan<'a> {
                 exported,
                 task,
                 awaited: None,
-                keep_newer: true,
+                overwrites: Vec::new(),
+                is_preferred: false,
             }),
             None => self
                 .problems
@@ -278,11 +283,12 @@ impl<'a> Plan<'a> {
             }
             let awaited = self.saves.iter().map(|save| save.exported).rfind(is_object);
             let mut expected = awaited.or(find(tasks[0]));
-            if let Some(task) = tasks
+            let overwrites = tasks.iter().map(|task| task.name.as_str()).collect();
+            let chosen = tasks
                 .iter()
                 .copied()
-                .find(|task| preferred.contains(&task.name))
-            {
+                .find(|task| preferred.contains(&task.name));
+            if let Some(task) = chosen {
                 (tasks, expected) = (vec![task], find(task));
             }
             let differs = |task: &&&RestoredTask| {
@@ -309,44 +315,33 @@ impl<'a> Plan<'a> {
                     exported,
                     task: &tasks[0].name,
                     awaited: None,
-                    keep_newer: false,
+                    overwrites,
+                    is_preferred: chosen.is_some(),
                 });
             }
         }
     }
 
-    /// Stops a save from overwriting newer data if that would discard a value that isn't imported.
-    fn spare_kept(&mut self, returns: &Returns) {
-        for node in returns.nodes.iter().filter(|node| node.may_rejoin) {
-            for value in node.unsaved_values.iter().filter(|value| !value.is_saved) {
-                let is_object = |save: &Save<'_>| save.exported.object_id == value.object_id;
-                let mut saved = self.saves.iter().filter(|save| is_object(save));
-                if saved.any(|save| save.awaited.is_some_and(|it| it.version == value.version)) {
-                    continue;
-                }
-                let overwrites = |save: &mut Save<'_>| is_object(save) && !save.keep_newer;
-                for save in self.saves.extract_if(.., overwrites) {
-                    self.problems.push(format!(
-                        "skipped {}, because that would discard the value from {}; import or \
-                         discard that value first",
-                        save.describe(),
-                        node.hostname
-                    ));
-                }
-            }
-        }
-    }
-
-    /// Returns true if the managers now have all of a node's values. They can't verify a value if
-    /// the node's daemon has restarted, but then the task's file was the only copy.
+    /// Returns true if the managers now have all of a node's values, except those that the operator
+    /// chose not to keep. They can't verify a value if the node's daemon has restarted, but then the
+    /// task's file was the only copy.
     fn has_saved_all(&self, node: &ReturningNode) -> bool {
         let is_imported = |value: &UnsavedValue| {
             let mut saved = self.saves.iter().filter_map(|it| it.awaited);
             saved.any(|it| (&it.object_id, it.version) == (&value.object_id, value.version))
         };
+        let is_replaced = |value: &UnsavedValue| {
+            self.saves.iter().any(|save| {
+                save.exported.object_id == value.object_id
+                    && save.overwrites.contains(&value.task.as_str())
+                    && (save.is_preferred || !value.is_verifiable)
+            })
+        };
         let mut values = node.unsaved_values.iter();
         !node.has_unlisted_values
-            && values.all(|value| value.is_saved || !value.is_verifiable && is_imported(value))
+            && values.all(|value| {
+                value.is_saved || !value.is_verifiable && is_imported(value) || is_replaced(value)
+            })
     }
 }
 
@@ -388,7 +383,7 @@ async fn update(client: &Client, save: &Save<'_>) -> Result<(), Failure> {
     let change = VersionUpdate {
         name: save.exported.name.clone(),
         data: Some(save.exported.data.clone()),
-        keep_newer: save.keep_newer,
+        keep_newer: save.overwrites.is_empty(),
         // This may be the only copy of a value that worked after the backup was created.
         allow_rejected: true,
         ..VersionUpdate::default()
@@ -553,6 +548,40 @@ mod tests {
         plan.add_unlisted(&exports, "other");
         plan.add_unlisted(&exports, "typo");
         assert_eq!(outcome(&plan), (vec!["a"], 1));
+    }
+
+    #[test]
+    fn a_file_with_another_number_is_imported_only_if_it_was_not_overwritten() {
+        let mut returns = Returns {
+            nodes: vec![waiting("a", 2)],
+            ..Returns::default()
+        };
+        returns.nodes[0].unsaved_values[0].is_gone = true;
+        for (check, expected) in [(0, vec![]), (7, vec!["a"])] {
+            let mut exports = [export("a", 1, "x")];
+            exports[0].values[0].check = check;
+            let mut plan = Plan::default();
+            plan.add_awaited(&exports, &returns);
+            assert_eq!(outcome(&plan), (expected, 0));
+        }
+    }
+
+    #[test]
+    fn saving_newer_data_settles_only_unverifiable_or_rejected_values() {
+        let exports = [export("a", 1, "x"), export("b", 1, "x")];
+        let tasks = [newer("a", 7, true), newer("b", 7, true)];
+        for (node, is_verifiable, preferred, expected) in [
+            ("b", true, "", false),
+            ("other", false, "a", false),
+            ("b", false, "", true),
+            ("b", true, "a", true),
+        ] {
+            let mut node = waiting(node, 2);
+            node.unsaved_values[0].is_verifiable = is_verifiable;
+            let mut plan = Plan::default();
+            plan.add_newer(&exports, &tasks, &[preferred.to_owned()]);
+            assert_eq!(plan.has_saved_all(&node), expected, "{node:?}");
+        }
     }
 
     #[test]
