@@ -1,6 +1,9 @@
 //! Starts and stops the agent, including its session, certificate renewal, and worker.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, atomic::Ordering},
+};
 
 use futures::future::BoxFuture;
 use tokio::sync::watch;
@@ -113,9 +116,11 @@ impl Agent {
         Box::pin(async move { running_files(&context).await.map_err(|it| it.to_string()) })
     }
 
-    /// Returns true if the agent has values in memory that the managers lost in a recovery.
-    pub fn has_kept_values(&self) -> bool {
-        self.context.kept.lock().values().next().is_some()
+    /// Returns true if this node has kept values that the managers lost in a recovery, or if it is
+    /// still waiting to rejoin with its tasks' values.
+    pub fn may_have_only_copy(&self) -> bool {
+        self.context.is_blocked.load(Ordering::Relaxed)
+            || self.context.kept.lock().values().next().is_some()
     }
 
     /// Returns a handle for requesting certificate renewals.

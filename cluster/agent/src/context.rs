@@ -81,6 +81,8 @@ pub(crate) struct AgentContext {
     /// All assigned tasks, both native and container. `None` until a manager sends assignments.
     pub(crate) assigned: watch::Sender<Option<AssignedSet>>,
     pub(crate) kept: Mutex<KeptValues>,
+    /// Whether unsaved values have caused a rejection since the last session.
+    pub(crate) is_blocked: AtomicBool,
     /// The state that the latest assignments came from.
     pub(crate) seen: Mutex<Option<StatePosition>>,
     /// Held while the floor is changed or saved.
@@ -132,6 +134,7 @@ impl AgentContext {
             reports: Arc::default(),
             assigned: watch::Sender::default(),
             kept: Mutex::default(),
+            is_blocked: AtomicBool::new(false),
             seen: Mutex::default(),
             floor_turn: Default::default(),
             floor_changes: watch::Sender::default(),

@@ -59,8 +59,8 @@ const HANDING_OVER: &str = "this node did not leave, because the other managers 
     a minute to leave anyway, which can lose audit records and cost the swarm its quorum";
 
 const KEEPS_VALUES: &str = "this node did not leave, because it may have the only copy of secrets \
-    or configs that the managers lost in a recovery; save them with `waxseal node export-values \
-    FILE`, or add `--force` to discard them";
+    or configs that the managers lost in a recovery; run `waxseal node returns` on a manager to see \
+    how to save them, or add `--force` to discard them";
 
 impl Daemon {
     /// Leaves the cluster and removes all its files.
@@ -93,7 +93,7 @@ impl Daemon {
                     member.local_manager.manager().as_deref(),
                 ));
             }
-            Control::Member(member) if !force && member.agent.has_kept_values() => {
+            Control::Member(member) if !force && member.agent.may_have_only_copy() => {
                 return Err(ClusterError::LeaveRefused(KEEPS_VALUES.to_owned()));
             }
             Control::Error if !force && self.view().state_copy != StateCopy::None => {

@@ -33,9 +33,10 @@ const ENGINE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Lists each value once, along with the best task to copy it from.
 ///
-/// The engine is asked about its containers only if the node `is_blocked`, so that a slow engine
+/// The engine is asked about its containers only if the node is blocked, so that a slow engine
 /// doesn't delay ordinary sessions.
-pub(super) async fn report(context: &AgentContext, is_blocked: bool) -> HeldValues {
+pub(super) async fn report(context: &AgentContext) -> HeldValues {
+    let is_blocked = context.is_blocked.load(Ordering::Relaxed);
     let set = context.assigned.borrow().clone();
     let mut report = current(context, set.as_ref());
     let values = &mut report.values;

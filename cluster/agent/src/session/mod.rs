@@ -15,7 +15,10 @@ mod messages;
 pub(crate) mod node_description;
 pub(crate) mod reports;
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
 
 use tokio::{sync::watch, time};
 use tonic::{Request, Streaming};
@@ -59,7 +62,6 @@ pub(crate) async fn hold_sessions(
         failures: 0,
         logged_refusal: false,
         refused_by: None,
-        is_blocked: false,
         tried: Vec::new(),
     };
     let mut renewals = session_loop.context.renewals.subscribe();
@@ -100,8 +102,6 @@ struct SessionLoop {
     logged_refusal: bool,
     /// Address of the manager whose rejection the status currently shows.
     refused_by: Option<String>,
-    /// Whether unsaved values have caused a rejection since the last session.
-    is_blocked: bool,
     /// The managers that have failed since the last backoff.
     tried: Vec<String>,
 }
@@ -130,7 +130,7 @@ impl SessionLoop {
         self.failures = 0;
         self.logged_refusal = false;
         self.refused_by = None;
-        self.is_blocked = false;
+        context.is_blocked.store(false, Ordering::Relaxed);
         self.tried.clear();
         context.recent_failures().record_success(&manager.address);
         let since = context.now();
@@ -200,7 +200,7 @@ impl SessionLoop {
         description: NodeDescription,
     ) -> Result<(Streaming<SessionMessage>, SessionMessage), SessionEnd> {
         let call = "Session";
-        let held = held_values::report(&self.context, self.is_blocked).await;
+        let held = held_values::report(&self.context).await;
         let mut request = Request::new(SessionRequest {
             description: Some(description),
             session_id: self.session_id.clone(),
@@ -261,9 +261,8 @@ impl SessionLoop {
             }
         };
         let is_blocked = end.reason() == Some(Reason::UnsavedValues);
-        if is_blocked && !self.is_blocked {
+        if is_blocked && !self.context.is_blocked.swap(true, Ordering::Relaxed) {
             // Retry soon, because the next list is checked against the engine's containers.
-            self.is_blocked = true;
             self.backoff.reset();
         }
         // A closed connection gives no reason, so also log the first rejection that follows it.

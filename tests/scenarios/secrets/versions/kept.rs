@@ -180,7 +180,7 @@ fn a_container_that_crashes_after_the_approval_loses_nothing() -> Result<()> {
         // Provisioning that runs again, or an attempt to repair the worker, erases nothing.
         write(&cluster.manager.cli, "secret update pw", "old")?;
         let error = cluster.worker.docker.fails(&["swarm", "leave"])?;
-        ensure!(error.contains("waxseal node export-values"), "{error}");
+        ensure!(error.contains("the only copy"), "{error}");
         cluster.finds(IN_MEMORY)?;
         cluster.save()
     })

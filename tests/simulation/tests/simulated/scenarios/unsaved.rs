@@ -458,6 +458,8 @@ fn keeps_the_value_after_a_crash(manager: &Node, host: &Node) -> Result<()> {
         Ok(())
     };
     is_blocked(manager, host, "- secret pw, ")?;
+    let error = host.cli.fails(&["swarm", "leave"])?;
+    ensure!(error.contains("the only copy"), "{error}");
     host.tasks.crash();
     is_kept(true)?;
     ensure!(values(host) == [b"old"]);
