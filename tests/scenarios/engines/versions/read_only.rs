@@ -25,6 +25,11 @@ const READ_ONLY: &[(&str, &str, &str)] = &[
     ("audit ls", "--secret db_pass", "secret.create"),
     ("audit verify", "--key $AUDIT_KEY $DIR/audit", "records"),
     (
+        "backup extract",
+        "--unlock-key-file $DIR/key $DIR/backup db_pass",
+        "two",
+    ),
+    (
         "backup verify",
         "--unlock-key-file $DIR/key $DIR/backup",
         "1 secret",
