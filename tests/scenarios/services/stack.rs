@@ -124,7 +124,7 @@ fn the_examples_run_as_they_are() -> Result<()> {
             node.docker.ok(&["stack", "rm", "demo"])?;
         }
         ensure!(count > 1, "{count} examples");
-        node.docker.ok(&["swarm", "leave", "--force"])?;
+        node.cli.ok_line("swarm leave --force --discard-unsaved")?;
         Ok(())
     })
 }

@@ -182,6 +182,8 @@ fn a_release_keeps_the_files_that_it_was_deployed_with() -> Result<()> {
         cli.ok_line("secret prune --keep 1 s_f")?;
         restart()?;
         has_said(docker, "s_web", &["a1", "a1"])?;
+        // The program prints before its node reports that the task is running.
+        has_replicas(docker, "s_web", 1)?;
         let tasks = cli.ok_line("secret ps s_f")?;
         ensure!(tasks.contains("deploy the stack again"), "{tasks}");
         // 2. A service rollback restores the file, and a later update keeps it.
