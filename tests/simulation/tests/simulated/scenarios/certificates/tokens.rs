@@ -103,7 +103,7 @@ fn a_removed_manager_cannot_join_again_with_the_tokens_that_it_knew() -> Result<
         }
         retired.cli.ok_line("swarm leave --force")?;
         let said = retired.join_fails(&manager_token, &first.remote())?;
-        let hint = "necessary to join this cluster; the token may have been replaced";
+        let hint = "necessary to join this cluster\nhint: the token may have been replaced";
         ensure!(said.contains(hint), "{said}");
         let said = retired.join_fails(&limited, &first.remote())?;
         ensure!(said.contains("was revoked"), "{said}");
