@@ -124,7 +124,8 @@ fn a_backup_into_a_pipe_counts_only_if_the_reader_gets_all_of_it() -> Result<()>
         let shell = node.cli.by(Path::new("/bin/bash"));
         let waxseal = scene.machine().waxseal.display().to_string();
         let create = |rest: &str| {
-            let script = format!("PATH=/bin; {waxseal} backup create - {rest}; exit ${{PIPESTATUS[0]}}");
+            let script =
+                format!("PATH=/bin; {waxseal} backup create - {rest}; exit ${{PIPESTATUS[0]}}");
             shell.run(&["-c", &script])
         };
         for rest in ["| true", "| sleep 1", "| head -c 10", "| head -n 1"] {

@@ -192,11 +192,12 @@ fn a_rollback_discards_the_value_of_a_running_task() -> Result<()> {
     play("kept-rollback", false, |cluster| {
         cluster.lose_changes()?;
         cluster.restore()?;
-        for line in ["secret rollback pw --to 1", "config rollback conf --to 1"] {
-            cluster.manager.cli.ok_line(&format!("{line} --detach"))?;
-        }
+        let cli = &cluster.manager.cli;
+        cli.ok_line("secret rollback pw --to 1 --detach")?;
+        cli.ok_line("config rollback conf --to 1 --detach")?;
         cluster.prints("db", "old-a")?;
-        cluster.finds(None)
+        // The task had only the template's output, so the daemon's copy remains.
+        cluster.finds(Some("a newer value of config conf than the managers"))
     })
 }
 

@@ -293,7 +293,7 @@ mod tests {
     fn a_unit_from_an_earlier_release_is_updated_without_a_restart() {
         let mut machine = Machine::new();
         machine.take(&attach(&machine.host));
-        fs::write(machine.host.unit(ENGINE_SERVICE), "[Unit]\n").unwrap();
+        fs::write(machine.host.unit(ENGINE_SERVICE), units::HEADER).unwrap();
         assert!(needs_attach(&machine.host) && !is_partially_attached(&machine.host));
         assert!(!restarts_daemon(&attach(&machine.host)));
     }
