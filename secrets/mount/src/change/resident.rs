@@ -7,7 +7,7 @@
 //! The table is global, because each file must be opened only once. Another open would prevent a
 //! lease, and would look like the task's own open to a [`ReadTracker`](super::ReadTracker).
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, btree_map::Entry};
 use std::ffi::OsString;
 use std::fs::{self, File};
 use std::io;
@@ -121,8 +121,8 @@ fn map_directory(files: &mut Files, path: &Path, device: u64) -> io::Result<()> 
 }
 
 fn map_once(files: &mut Files, file: &VerifiedFile) -> io::Result<()> {
-    if !files.contains_key(&key(file)) {
-        files.insert(key(file), map(&file.try_open(OFlags::RDONLY)?)?);
+    if let Entry::Vacant(entry) = files.entry(key(file)) {
+        entry.insert(map(&file.try_open(OFlags::RDONLY)?)?);
     }
     Ok(())
 }

@@ -32,9 +32,10 @@ impl Cluster<'_> {
 
     fn deploy(&self, name: &str, flags: &str) -> Result<()> {
         let directory = self.scene.dir().display().to_string();
-        let image = match self.is_container {
-            true => format!("--mount type=bind,src={directory},dst={directory} bb:1 busybox"),
-            false => "host".to_owned(),
+        let image = if self.is_container {
+            format!("--mount type=bind,src={directory},dst={directory} bb:1 busybox")
+        } else {
+            "host".to_owned()
         };
         let line = format!(
             "service create --detach --no-resolve-image --network host --stop-signal KILL \
