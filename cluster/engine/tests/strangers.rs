@@ -59,7 +59,11 @@ fn serve_engine(socket: &Path) -> mpsc::UnboundedReceiver<(Value, UnixStream)> {
     let (joins, asked) = mpsc::unbounded_channel();
     tokio::spawn(async move {
         while let Ok((mut stream, _)) = listener.accept().await {
-            match serde_json::from_slice(&read_body(&mut stream).await) {
+            // The gate also connects without a request, to get the engine's process ID.
+            let Some(body) = read_body(&mut stream).await else {
+                continue;
+            };
+            match serde_json::from_slice(&body) {
                 Ok(join) => joins.send((join, stream)).unwrap(),
                 Err(_) => stream.write_all(INFO.as_bytes()).await.unwrap(),
             }
@@ -68,10 +72,13 @@ fn serve_engine(socket: &Path) -> mpsc::UnboundedReceiver<(Value, UnixStream)> {
     asked
 }
 
-async fn read_body(stream: &mut UnixStream) -> Vec<u8> {
+async fn read_body(stream: &mut UnixStream) -> Option<Vec<u8>> {
     let mut request = Vec::new();
     loop {
-        assert_ne!(stream.read_buf(&mut request).await.unwrap(), 0);
+        if stream.read_buf(&mut request).await.unwrap() == 0 {
+            assert!(request.is_empty(), "the request is incomplete");
+            return None;
+        }
         let text = String::from_utf8_lossy(&request).to_lowercase();
         let Some((head, body)) = text.split_once("\r\n\r\n") else {
             continue;
@@ -80,7 +87,7 @@ async fn read_body(stream: &mut UnixStream) -> Vec<u8> {
         let length = lines.find_map(|line| line.strip_prefix("content-length: "));
         let length = length.map_or(0, |length| length.parse().unwrap());
         if body.len() >= length {
-            return request.split_off(request.len() - length);
+            return Some(request.split_off(request.len() - length));
         }
     }
 }

@@ -26,8 +26,8 @@ const READ_ONLY: &[(&str, &str, &str)] = &[
     ("audit verify", "--key $AUDIT_KEY $DIR/audit", "records"),
     (
         "backup extract",
-        "--unlock-key-file $DIR/key $DIR/backup db_pass",
-        "two",
+        "--unlock-key-file $DIR/key $DIR/backup --list",
+        "db_pass",
     ),
     (
         "backup verify",
