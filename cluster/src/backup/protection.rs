@@ -74,7 +74,7 @@ pub fn protection(state: &State) -> Protection<'_> {
     }
 }
 
-/// A slow backup can finish after one that has a newer state.
+/// A slow backup can finish after a backup of a newer state.
 fn combine(earlier: StoredBackup, later: &StoredBackup) -> StoredBackup {
     StoredBackup {
         state_version: earlier.state_version.max(later.state_version),

@@ -39,7 +39,7 @@ pub struct StoredVersion {
 }
 
 /// Returns all secrets and then all configs, by name. A name's retained values follow its live
-/// object, starting with the one that was removed last.
+/// object, starting with the most recently removed value.
 pub fn stored_objects(state: &State) -> Vec<StoredObject<'_>> {
     let live = [Kind::Secret, Kind::Config].into_iter();
     let live = live.flat_map(|kind| state.payloads(kind));

@@ -72,7 +72,7 @@ struct Save<'a> {
     awaited: Option<&'a UnsavedValue>,
     /// The running tasks whose newer data this replaces.
     overwrites: Vec<&'a str>,
-    /// True if the operator chose this data over that of the other tasks.
+    /// True if the operator chose this data over the other tasks' data.
     is_preferred: bool,
 }
 
