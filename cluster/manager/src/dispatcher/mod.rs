@@ -10,6 +10,7 @@ mod health;
 mod leadership;
 mod messages;
 mod networks;
+mod registrations;
 mod reports;
 mod service;
 mod session;

@@ -43,6 +43,7 @@ use super::{
     description, engine_move,
     leadership::OwnLeadership,
     messages::run_session,
+    registrations::OrderedTrust,
     reports,
     session::{Session, SessionRequester, Sessions, StreamSignals, ToNode, invalid_session},
     unsaved,
@@ -266,6 +267,8 @@ impl dispatcher_server::Dispatcher for Dispatcher {
             address,
             caller,
             certificate: serial_of(identity.serial.as_bytes()),
+            trust: (self.core)
+                .read(|state| OrderedTrust::from_request(state, &identity, description.as_ref())),
         };
         self.check_only_holder(&identity, asker).await?;
         let fresh = random_id(getrandom::fill)

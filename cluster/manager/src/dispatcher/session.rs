@@ -20,12 +20,16 @@ use waxseal_cluster::{
     plan::{Contact, Fence, Heartbeat, MISSED_PERIODS},
 };
 
-use super::{AwakeClock, clock::SessionClock, networks::UnconfirmedKeys, reports::Reports, signed};
+use super::{
+    AwakeClock,
+    clock::SessionClock,
+    networks::UnconfirmedKeys,
+    registrations::{OrderedTrust, Registrations},
+    reports::Reports,
+    signed,
+};
 use crate::rate_limit::{RATE_LIMIT, RATE_WINDOW, try_record_call};
 
-/// Maximum number of registrations per node in [`RATE_WINDOW`]. A root rotation needs two, for the
-/// certificate and for the root, and another rotation may follow immediately.
-const REGISTRATIONS: usize = 2 * RATE_LIMIT;
 /// Number of nodes that may reconnect concurrently because of a new root. The server accepts this
 /// many concurrent handshakes from members, even when file descriptors are scarce.
 const ROOT_TURNS: usize = 256;
@@ -259,12 +263,13 @@ pub(crate) struct SessionRequester<'a> {
     /// Remote address of the caller's connection.
     pub(crate) caller: SocketAddr,
     pub(crate) certificate: Option<SerialKey>,
+    pub(crate) trust: OrderedTrust,
 }
 
 #[derive(Debug, Default)]
 struct Table {
     sessions: BTreeMap<String, Arc<Session>>,
-    registrations: BTreeMap<String, VecDeque<Instant>>,
+    registrations: BTreeMap<String, Registrations>,
     /// When each node with unsaved values last asked for a session, on the awake clock.
     blocked: BTreeMap<String, Duration>,
 }
@@ -301,12 +306,13 @@ impl Sessions {
             address,
             caller,
             certificate,
+            trust,
         } = asker;
         let mut table = self.table.lock();
         table.blocked.remove(node_id);
         let now = Instant::now();
         let recent = table.registrations.entry(node_id.to_owned()).or_default();
-        if !try_record_call(recent, now, REGISTRATIONS) {
+        if !recent.try_record(trust, now) {
             return Err(TooManyRegistrations {
                 node_id: node_id.to_owned(),
             });
@@ -483,6 +489,7 @@ mod tests {
     use waxseal_cluster::serial_of;
 
     use super::*;
+    use crate::dispatcher::registrations::REGISTRATIONS;
 
     const PERIOD: Duration = Duration::from_secs(5);
     const CALLER: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)), 1);
@@ -498,6 +505,7 @@ mod tests {
             address: IpAddr::from([192, 0, 2, 1]),
             caller: CALLER,
             certificate: serial_of(&[7]),
+            trust: OrderedTrust::default(),
         }
     }
 

@@ -53,7 +53,7 @@ impl State {
         if !self.keeps_records() {
             return Ok(origin);
         }
-        if is_cluster_initiated(origin) {
+        if origin.is_cluster_initiated() {
             self.check_serial(&node.id, asked)?;
             return Ok(origin);
         }
@@ -72,7 +72,7 @@ impl State {
         origin: CertificateOrigin,
         stamp: &Stamp,
     ) -> Vec<Change> {
-        if !self.keeps_records() || !is_cluster_initiated(origin) {
+        if !self.keeps_records() || !origin.is_cluster_initiated() {
             return Vec::new();
         }
         let now = stamp.time.seconds;
@@ -538,14 +538,6 @@ impl State {
         }
         Ok(())
     }
-}
-
-/// Returns true if the cluster asked the node to renew.
-fn is_cluster_initiated(origin: CertificateOrigin) -> bool {
-    matches!(
-        origin,
-        CertificateOrigin::Operator | CertificateOrigin::Rotation
-    )
 }
 
 fn request_origin(node: &Node, asked: &Certificate) -> CertificateOrigin {

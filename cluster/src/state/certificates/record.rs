@@ -91,6 +91,16 @@ impl CertificateStatus {
     }
 }
 
+impl CertificateOrigin {
+    /// Returns true if the cluster asked the node to renew.
+    pub fn is_cluster_initiated(self) -> bool {
+        matches!(
+            self,
+            CertificateOrigin::Operator | CertificateOrigin::Rotation
+        )
+    }
+}
+
 /// Converts a serial number to an index key. Returns `None` if it is not a valid serial number.
 pub fn serial_of(bytes: &[u8]) -> Option<SerialKey> {
     let significant = &bytes[bytes.iter().position(|byte| *byte != 0)?..];

@@ -1,6 +1,6 @@
-//! Tests root rotations that have a deadline.
+//! Tests root rotations that have a deadline, or that follow each other quickly.
 
-use std::time::Duration;
+use std::{fs, time::Duration};
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
@@ -142,6 +142,26 @@ fn canceling_a_compromised_rotation_warns_about_the_leaked_key() -> Result<()> {
                 "{stderr}"
             );
             ensure!(stderr.contains("leaked key") == is_leaked, "{stderr}");
+        }
+        Ok(())
+    })
+}
+
+#[test]
+#[ignore = "slow; run tests/run"]
+fn quick_rotations_do_not_use_up_the_session_limit() -> Result<()> {
+    simulate(|| {
+        let (manager, worker) = (Node::start("manager")?, Node::start("worker")?);
+        manager.init(&[])?;
+        worker.join(&manager.worker_token()?, &manager.remote())?;
+        for _ in 0..6 {
+            manager.cli.ok_line("ca rotate")?;
+        }
+        all_trust_the_root(&manager, 2)?;
+        for node in [&manager, &worker] {
+            let log = fs::read_to_string(node.log())?;
+            ensure!(log.contains("certificate renewed"), "{log}");
+            ensure!(!log.contains("exceeded rate limit"), "{log}");
         }
         Ok(())
     })
