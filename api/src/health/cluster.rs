@@ -15,13 +15,15 @@ use waxseal_cluster::{
     trust::{
         admission::{Blocker, blockers},
         ca_change::{is_signer_leaked, verifier_of},
-        change_policy, keys, unlock_key,
+        change_policy,
+        future_root::FutureRoot,
+        keys, unlock_key,
     },
 };
 
 use super::{Inputs, Refine, finding, node_subject, time, urgency::WORK_TIME};
 use crate::{
-    json::common::timestamp_text,
+    json::common::{time_text, timestamp_text},
     waxseal::{
         identity::Report,
         root_ca::{has_blocked_nodes, rotation_wait_reason},
@@ -241,6 +243,9 @@ fn approvals(inputs: &Inputs, state: &State, findings: &mut Vec<Finding>) {
 
 fn root_rotation(inputs: &Inputs, state: &State, cluster: &Cluster) -> Option<Finding> {
     let rotation = change_policy::running(cluster)?;
+    if let Some(root) = FutureRoot::find(cluster, inputs.now) {
+        return Some(future_root(cluster, root));
+    }
     let what = match cluster.rotation() {
         Some(_) => "the root rotation",
         None if rotation.options.compromised => "the replacement of a compromised issuer",
@@ -254,6 +259,24 @@ fn root_rotation(inputs: &Inputs, state: &State, cluster: &Cluster) -> Option<Fi
         found = found.inspect(&["node", "returns"]);
     }
     Some(inputs.unless_overdue(rotation.started_at, WORK_TIME, found))
+}
+
+fn future_root(cluster: &Cluster, root: FutureRoot) -> Finding {
+    let text = format!(
+        "the rotation's new root isn't valid until {}, so no node can join or renew its certificate",
+        time_text(root.valid_from).0
+    );
+    let flag = if is_signer_leaked(cluster) {
+        " --compromised"
+    } else {
+        ""
+    };
+    finding(Code::RootRotationWaiting, text)
+        .severity(Severity::Critical)
+        .fix(format!(
+            "if this host's clock is behind, correct it; otherwise, run waxseal ca rotate --abort, \
+             and then start again with waxseal ca rotate{flag}"
+        ))
 }
 
 fn network_keys(inputs: &Inputs, state: &State, cluster: &Cluster) -> Option<Finding> {

@@ -39,6 +39,8 @@ pub(crate) struct LeaderClock {
     /// The latest command timestamp seen since this manager became leader, in Unix seconds. It
     /// never decreases.
     newest: AtomicI64,
+    /// The latest timestamp that this manager's own clock has supplied, in Unix seconds.
+    own_newest: AtomicI64,
     /// The time when this manager started, or when it last noticed that the clock had been set.
     steady_since: Mutex<(OffsetDateTime, Instant)>,
     /// The time when this manager started.
@@ -61,6 +63,7 @@ impl LeaderClock {
             others,
             state,
             newest: AtomicI64::new(i64::MIN),
+            own_newest: AtomicI64::new(i64::MIN),
             steady_since: Mutex::new(started),
         }
     }
@@ -72,9 +75,19 @@ impl LeaderClock {
     /// Returns the timestamp for a command that this leader is about to propose.
     pub(crate) fn stamp(&self) -> OffsetDateTime {
         let now = self.clock.now();
-        self.newest
-            .fetch_max(now.unix_timestamp(), Ordering::Relaxed);
+        for newest in [&self.newest, &self.own_newest] {
+            newest.fetch_max(now.unix_timestamp(), Ordering::Relaxed);
+        }
         now
+    }
+
+    /// Returns the latest timestamp that this clock has supplied, provided that the clock now reads
+    /// what it would if it hadn't been set since this manager started.
+    pub(crate) fn returned_from(&self) -> Option<OffsetDateTime> {
+        let (then, since) = self.started;
+        let has_returned = (self.clock.now() - then - since.elapsed()).abs() <= SET_THRESHOLD;
+        let newest = OffsetDateTime::from_unix_timestamp(self.own_newest.load(Ordering::Relaxed));
+        newest.ok().filter(|_| has_returned)
     }
 
     /// Loads the log's latest timestamp. Must be called before a new leader writes anything.

@@ -149,13 +149,27 @@ fn remember_leak(old: &Cluster, new: &mut Cluster) {
 }
 
 /// Cancels the root rotation.
-pub fn cancel(cluster: &Cluster, now: OffsetDateTime) -> Cluster {
+///
+/// # Errors
+/// Fails if nothing could sign under the current root.
+pub fn cancel(cluster: &Cluster, now: OffsetDateTime) -> Result<Cluster, Refusal> {
+    let current = SigningCa::current(cluster);
+    if current.key.is_empty() && current.external_urls(cluster).is_empty() {
+        return Err(Refusal::precondition(
+            "the current root's external CA is no longer configured, so nothing could sign node \
+             certificates",
+        )
+        .hint(
+            "instead of --abort, cancel the rotation with `waxseal ca rotate --cert ROOT \
+             --external-ca-url URL`",
+        ));
+    }
     let mut new = cluster.clone();
     abort_rotation(&mut new, timestamp(now));
     remember_leak(cluster, &mut new);
     let options = inherited_options(cluster, &new, now);
     change_policy::store(&mut new, options);
-    new
+    Ok(new)
 }
 
 fn keeps_signer(old: &Cluster, new: &Cluster) -> bool {

@@ -753,7 +753,7 @@ fn a_leak_is_remembered_after_its_rotation_is_canceled() {
     let (root, kind) = (Ca::new("root", None), Kind::OwnRoot);
     let mut world = World::new(kind, root.authority(), 1);
     world.start(kind, Ca::new("second", None).authority(), request(true));
-    world.set_cluster(cancel(&world.cluster(), NOW));
+    world.set_cluster(cancel(&world.cluster(), NOW).unwrap());
     let options = change_policy::running(&world.cluster()).unwrap().options;
     assert_eq!(options, RotationOptions::default());
     world.settle();

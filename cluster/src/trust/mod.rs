@@ -7,6 +7,7 @@ pub mod change_policy;
 pub mod expiry;
 pub(crate) mod external_ca;
 pub mod floor;
+pub mod future_root;
 pub mod history;
 pub(crate) mod join_tokens;
 pub mod keys;

@@ -217,23 +217,13 @@ async fn apply_edit(
         Edit::Abort => {
             let is_announced = active_rotation(cluster)?.is_announced();
             let current = SigningCa::current(cluster);
-            if current.key.is_empty() && current.external_urls(cluster).is_empty() {
-                return Err(ApiError::rpc(
-                    Code::FailedPrecondition,
-                    "the current root's external CA is no longer configured, so nothing could \
-                     sign node certificates",
-                )
-                .hint(
-                    "instead of --abort, cancel the rotation with `waxseal ca rotate --cert ROOT --external-ca-url \
-                     URL`",
-                ));
-            }
+            let canceled = ca_change::cancel(cluster, api.node.now())?;
             // Managers that have renewed have no chain to the current root.
             if is_announced && !current.external_urls(cluster).is_empty() {
                 let signers = Signers { api, cluster };
                 signers.check_reachable(current.root, "current").await?;
             }
-            *cluster = ca_change::cancel(cluster, api.node.now());
+            *cluster = canceled;
             Ok(())
         }
     }

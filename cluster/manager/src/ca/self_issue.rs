@@ -10,7 +10,11 @@ use waxseal_ca::{CertificateExpiry, Csr, LiveTls, NodeProfile, Role};
 use waxseal_cluster::{
     State,
     objects::{NodeRole, RequestCertificate, RequestSource, command::Op},
-    trust::admission::{Call, admit},
+    trust::{
+        admission::{Call, admit},
+        ca_change,
+        future_root::FutureRoot,
+    },
 };
 
 use super::{
@@ -95,7 +99,10 @@ pub(crate) fn certify_temporarily(
 ) -> Option<Result<OwnCertificate, Status>> {
     let now = tls.clock().now();
     let cluster = state.cluster()?;
-    let issuer = Issuer::from_cluster(cluster, tls, None, now).ok()?;
+    // Until a rotation's new root is valid, only the current root can keep this manager reachable.
+    let canceled =
+        FutureRoot::find(cluster, now).and_then(|_| ca_change::cancel(cluster, now).ok());
+    let issuer = Issuer::from_cluster(canceled.as_ref().unwrap_or(cluster), tls, None, now).ok()?;
     let Signer::Local(authority) = &issuer.signer else {
         return None;
     };

@@ -4,8 +4,9 @@
 //! is the timestamps of their task status changes. These can arrive late but never early, so the
 //! timestamp that is furthest ahead is the best estimate.
 
-use parking_lot::Mutex;
+use std::time::Instant;
 
+use parking_lot::Mutex;
 use time::OffsetDateTime;
 use tonic::Request;
 use waxseal_cluster::{
@@ -24,8 +25,8 @@ pub(crate) struct SessionClock(Mutex<Estimate>);
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Estimate {
-    /// True if the node sent its time, so no estimate is needed.
-    is_told: bool,
+    /// The last time that the node sent, and when it arrived. Such a node needs no estimate.
+    told: Option<(OffsetDateTime, Instant)>,
     /// Best estimate so far of how far the node is ahead of this manager, in milliseconds.
     guessed: Option<i64>,
 }
@@ -38,9 +39,21 @@ impl SessionClock {
         node: Option<&Node>,
         now: OffsetDateTime,
     ) -> Option<NodeClock> {
+        clock_if_changed(node, millis(self.record(request)? - now), now)
+    }
+
+    /// Records and returns the time in a Waxseal node's request.
+    pub(super) fn record<T>(&self, request: &Request<T>) -> Option<OffsetDateTime> {
         let theirs = announced_time(request)?;
-        self.0.lock().is_told = true;
-        clock_if_changed(node, millis(theirs - now), now)
+        self.0.lock().told = Some((theirs, Instant::now()));
+        Some(theirs)
+    }
+
+    /// Returns what a Waxseal node's clock reads now. Unlike an offset, this stays right when this
+    /// manager's clock is set.
+    pub(crate) fn now(&self) -> Option<OffsetDateTime> {
+        let (theirs, at) = self.0.lock().told?;
+        theirs.checked_add(at.elapsed().try_into().ok()?)
     }
 
     /// Estimates a Docker Engine's clock offset from its reports. Returns it only if it changed.
@@ -52,7 +65,7 @@ impl SessionClock {
         now: OffsetDateTime,
     ) -> Option<NodeClock> {
         let mut shown = self.0.lock();
-        if shown.is_told {
+        if shown.told.is_some() {
             return None;
         }
         let ahead = reports

@@ -3,7 +3,7 @@
 use time::OffsetDateTime;
 use tonic::Request;
 use waxseal_cluster::{escape_for_display, objects::NodeReport};
-use waxseal_wire::{announced_time, swarmkit::HeartbeatRequest};
+use waxseal_wire::swarmkit::HeartbeatRequest;
 
 use super::{Session, Sessions, clock::millis};
 
@@ -23,7 +23,10 @@ impl Session {
         mut request: Request<HeartbeatRequest>,
         now: OffsetDateTime,
     ) -> i64 {
-        let ahead = announced_time(&request).map_or(0, |theirs| millis(theirs - now));
+        let ahead = self
+            .clock
+            .record(&request)
+            .map_or(0, |theirs| millis(theirs - now));
         if let Some(mut report) = request.get_mut().report.take() {
             report.node_id.clone_from(&self.node_id);
             report.ahead_millis = ahead;

@@ -18,7 +18,12 @@ use waxseal_cluster::{
     },
     plan::rotation_view,
     signing_issuer, timestamp,
-    trust::{floor::distrusts_manager, history},
+    trust::{
+        ca_change,
+        floor::distrusts_manager,
+        future_root::{ClockEvidence, FutureRoot},
+        history,
+    },
     version_of, withdraw_expiring_roots,
 };
 
@@ -36,6 +41,8 @@ const RECONNECT_TIME: Duration = Duration::from_secs(30);
 const NODES_PER_COMMAND: usize = 1024;
 /// Maximum interval between iterations. A node can become overdue without any state change.
 const MAX_INTERVAL: Duration = Duration::from_secs(10);
+/// Interval between checks of the nodes' clocks while the new root isn't valid yet.
+const CLOCK_INTERVAL: Duration = Duration::from_secs(2);
 /// Delay before the first retry of a failed write.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -75,6 +82,13 @@ impl LeaderLoop for Rotation {
             }
         }
         let now = self.core.clock.now();
+        let cluster = self.core.read(|state| state.cluster().cloned());
+        if let Some(cluster) = cluster
+            && let Some(root) = FutureRoot::find(&cluster, now)
+        {
+            self.cancel_if_confirmed(&cluster, root, now).await?;
+            return Ok(CLOCK_INTERVAL);
+        }
         let Some(Planned { plan, cluster }) = self.plan_actions(now) else {
             return Ok(MAX_INTERVAL);
         };
@@ -144,6 +158,32 @@ impl Rotation {
                 cluster: Arc::clone(cluster),
             })
         })
+    }
+
+    /// Cancels a rotation whose root isn't valid yet, if [`FutureRoot::must_cancel`] requires that.
+    async fn cancel_if_confirmed(
+        &self,
+        cluster: &Cluster,
+        root: FutureRoot,
+        now: OffsetDateTime,
+    ) -> Result<(), StepError> {
+        let (core, sessions) = (&self.core, self.sessions.all());
+        let others = (sessions.iter()).filter(|it| it.node_id != core.node_id && it.is_alive());
+        let clocks = ClockEvidence {
+            other_nodes: others.filter_map(|it| it.clock.now()).collect(),
+            returned_from: core.leader_client.time().returned_from(),
+        };
+        if core.read(|state| root.must_cancel(state, &core.node_id, &clocks))
+            && let Ok(new) = ca_change::cancel(cluster, now)
+        {
+            tracing::warn!(
+                valid_from = %root.valid_from,
+                "canceling the root rotation, because its root was created while a clock was \
+                 ahead; run `waxseal ca rotate` to start again"
+            );
+            self.update(cluster, new).await?;
+        }
+        Ok(())
     }
 
     async fn carry_out(

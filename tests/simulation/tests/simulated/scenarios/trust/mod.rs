@@ -4,6 +4,7 @@ mod absence;
 mod announced;
 mod endings;
 mod expired;
+mod future_root;
 mod lifetime;
 mod rejections;
 mod rejoin;
