@@ -146,10 +146,11 @@ fn check(
     let is_moving = is_moving_engine(state, identity);
     let has_record = state.certificate(identity.serial.as_bytes()).is_some();
     // 1. Nothing overrides a removal or a revocation. A removed manager still receives the entries
-    //    that remove it.
+    //    that remove it. Only a command drops an expired ban, so a joining manager's old state can
+    //    still list one for a node that has since rejoined and become its leader.
     let is_foreign = identity.cluster_id != cluster_id;
     reject(is_foreign && call != Call::Connect, Rejection::OtherCluster)?;
-    let is_removed = state.is_banned(&identity.node_id);
+    let is_removed = state.bans.holds(&identity.node_id, &timestamp(now));
     reject(is_removed && call != Call::Serve, Rejection::Removed)?;
     if (has_record || !peer.is_vouched_for) && !(is_moving && call == Call::Connect) {
         check_certificate(state, identity, now).map_err(Admission::Reject)?;

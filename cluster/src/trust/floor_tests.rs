@@ -448,6 +448,31 @@ fn every_call_has_a_decision_for_every_kind_of_peer() {
 }
 
 #[test]
+fn a_ban_rejects_a_manager_until_it_expires() {
+    let leader = identity(2, 9, Role::Manager);
+    let peer = Peer {
+        may_be_missed: true,
+        ..(&leader).into()
+    };
+    let removed = Admission::Reject(Rejection::Removed);
+    let ends_in = |seconds| Some(crate::timestamp(NOW + time::Duration::seconds(seconds)));
+    for (expires_at, expected) in [
+        (None, removed),
+        (ends_in(1), removed),
+        (ends_in(0), Admission::Accept),
+    ] {
+        let mut state = started_at(RELEASE_0_4_LEVEL);
+        state.bans.insert(crate::objects::Ban {
+            node_id: leader.node_id.clone(),
+            expires_at,
+        });
+        for call in [Call::Connect, Call::Raft] {
+            assert_eq!(admit(&state, "cluster1", peer, call, NOW), expected);
+        }
+    }
+}
+
+#[test]
 fn an_approval_admits_only_the_approved_key() {
     let mut state = started_at(RELEASE_0_4_LEVEL);
     add(&mut state, 2, NodeRole::Manager);
