@@ -77,6 +77,19 @@ pub enum MembershipError {
         /// The connection error.
         reason: String,
     },
+    /// The joining manager is reachable, but one of the two managers doesn't accept the other.
+    #[error(
+        "the manager at {addr} is reachable, but the call from the leader at {from} was rejected: \
+         {reason}; run `waxseal doctor` on both hosts"
+    )]
+    Rejected {
+        /// The address that the joining manager advertises.
+        addr: String,
+        /// The manager that called it.
+        from: String,
+        /// The reason for the rejection.
+        reason: String,
+    },
     /// The change would harm the Raft group.
     #[error("{reason}")]
     Refused {

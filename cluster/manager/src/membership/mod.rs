@@ -115,7 +115,9 @@ impl Replica {
             self.set_address(raft_id, member).await
         };
         moved.await.map_err(|error| match error {
-            MembershipError::Unreachable { .. } => Status::failed_precondition(error.to_string()),
+            MembershipError::Unreachable { .. } | MembershipError::Rejected { .. } => {
+                Status::failed_precondition(error.to_string())
+            }
             error => Status::unavailable(error.to_string()),
         })?;
         Ok(self.joined_response(core, Vec::new()))

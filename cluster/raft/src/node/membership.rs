@@ -13,16 +13,13 @@ use openraft::{
     raft::ClientWriteResponse,
 };
 use tokio::{sync::OwnedMutexGuard, time};
-use waxseal_cluster::{connection_error_text, plan::MemberView};
+use waxseal_cluster::plan::MemberView;
 use waxseal_raft_store::{Member, Membership};
-use waxseal_wire::{
-    peer_text,
-    waxseal::{ProbeRequest, ProbeResponse},
-};
+use waxseal_wire::waxseal::{ProbeRequest, ProbeResponse};
 
 use crate::{
     error::MembershipError,
-    node::RaftNode,
+    node::{RaftNode, probe_failure::ProbeFailure},
     types::{RaftId, TypeConfig},
 };
 
@@ -120,48 +117,46 @@ impl RaftNode {
 
     /// Checks that a manager responds at the address that it reported.
     pub async fn back_dial(&self, raft_id: RaftId, member: &Member) -> Result<(), MembershipError> {
-        let unreachable = |reason: String| MembershipError::Unreachable {
-            addr: peer_text(&member.addr),
-            from: self.me.addr.clone(),
-            reason: peer_text(&reason),
-        };
+        let failed = |failure: ProbeFailure| failure.into_error(&member.addr, &self.me.addr);
+        let unreachable = |reason: &str| ProbeFailure::Unreachable(reason.to_owned());
         let begun = Instant::now();
-        let mut last_error = String::new();
+        let mut last_failure = unreachable("the request timed out");
         // Retry, because the manager may have only just started listening.
         let response = loop {
             let left = BACK_DIAL_TIMEOUT.saturating_sub(begun.elapsed());
             if left.is_zero() {
-                return Err(unreachable(last_error));
+                return Err(failed(last_failure));
             }
-            let probing = time::timeout(
-                left.min(PROBE_TIMEOUT),
-                self.probe_at(raft_id, &member.addr),
-            );
-            match probing.await {
+            match time::timeout(left.min(PROBE_TIMEOUT), self.probe_at(raft_id, member)).await {
                 Ok(Ok(response)) => break response,
-                Ok(Err(error)) => last_error = error,
-                Err(_) => last_error = "the request timed out".to_owned(),
+                Ok(Err(failure)) => last_failure = failure,
+                // The last attempt may have had almost no time, so keep any earlier cause.
+                Err(_) => {}
             }
             time::sleep(POLL_INTERVAL * 5).await;
         };
         if response.node_id != member.node_id || response.raft_id != raft_id {
-            return Err(unreachable(
-                "a different manager responded at that address".to_owned(),
-            ));
+            return Err(failed(unreachable(
+                "a different manager responded at that address",
+            )));
         }
         Ok(())
     }
 
-    async fn probe_at(&self, raft_id: RaftId, addr: &str) -> Result<ProbeResponse, String> {
-        let channel = self.peers.dial(addr).await;
-        let channel = channel.map_err(|error| connection_error_text(&error))?;
+    async fn probe_at(
+        &self,
+        raft_id: RaftId,
+        member: &Member,
+    ) -> Result<ProbeResponse, ProbeFailure> {
+        let channel = self
+            .peers
+            .dial_as(&member.addr, Some(&member.node_id))
+            .await?;
         let request = ProbeRequest {
             header: Some(self.me.header(raft_id)),
             addr: String::new(),
         };
-        let response = channel.raft().probe(request).await;
-        let response = response.map_err(|status| status.message().to_owned())?;
-        Ok(response.into_inner())
+        Ok(channel.raft().probe(request).await?.into_inner())
     }
 
     async fn await_learner(&self, raft_id: RaftId) -> Result<(), MembershipError> {

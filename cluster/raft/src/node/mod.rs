@@ -5,6 +5,7 @@ mod connectivity;
 mod disk_space;
 mod leadership;
 mod membership;
+mod probe_failure;
 mod receive;
 mod snapshots;
 mod transfer;
