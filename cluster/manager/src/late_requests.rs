@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use time::OffsetDateTime;
 use tonic::Status;
 use waxseal_ca::NodeIdentity;
 use waxseal_cluster::State;
@@ -13,9 +14,18 @@ use waxseal_cluster::State;
 pub(crate) const CANCELLATION_WAIT: Duration = Duration::from_millis(200);
 
 /// Rejects a renewal request if the node has since opened a session with a newer certificate.
-pub(crate) fn check_renewal(state: &State, caller: &NodeIdentity) -> Result<(), Status> {
+///
+/// If that certificate was signed while the clocks were ahead, the node has gone back to the
+/// previous one, and needs it to renew.
+pub(crate) fn check_renewal(
+    state: &State,
+    caller: &NodeIdentity,
+    now: OffsetDateTime,
+) -> Result<(), Status> {
     let record = state.certificate(caller.serial.as_bytes());
+    let newest = (state.certificates_of(&caller.node_id)).rfind(|record| record.used_at != 0);
     if record.is_some_and(|record| *record.node_id == *caller.node_id && record.superseded_at != 0)
+        && newest.is_none_or(|newest| newest.not_before <= now.unix_timestamp())
     {
         return Err(Status::aborted(
             "this node is already using a newer certificate; renew with that certificate",

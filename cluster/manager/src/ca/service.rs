@@ -200,7 +200,7 @@ impl Ca {
         if let Some(identity) = &peer.identity {
             authorize::caller(&self.core, peer, Call::Certificate)?;
             self.core
-                .read(|state| late_requests::check_renewal(state, identity))?;
+                .read(|state| late_requests::check_renewal(state, identity, now))?;
             self.check_renewal_rate(&identity.node_id)?;
         }
         // 2. Check that the clock is reliable enough to date a certificate.

@@ -98,8 +98,8 @@ fn a_corrected_clock_cancels_the_rotation() -> Result<()> {
             recovers(&[&manager, &worker])?;
         }
         let audit = manager.cli.ok_line("audit ls --format json")?;
-        let is_cancel = |line: &&str| line.contains("\"rotation\"") && line.contains("next-root");
-        ensure!(audit.lines().any(|line| is_cancel(&line)), "{audit}");
+        let is_cancel = |line: &str| line.contains("\"rotation\"") && line.contains("next-root");
+        ensure!(audit.lines().any(is_cancel), "{audit}");
         manager.cli.ok_line("ca rotate")?;
         recovers(&[&manager, &worker])
     })
@@ -127,7 +127,7 @@ fn a_compromised_rotation_waits_for_the_operator() -> Result<()> {
         let [manager, worker] = cluster(1, "")?;
         rotate_while_ahead(&manager, AHEAD[1], "--compromised")?;
         manager.host.set_clock(CORRECT);
-        sleep(RECOVERY);
+        sleep(SOON);
         follow_advice(&[&manager, &worker], "ca rotate --compromised")
     })
 }
@@ -147,7 +147,7 @@ fn a_root_that_other_nodes_use_waits_for_the_operator() -> Result<()> {
         rotate_while_ahead(&m0, AHEAD[0], "")?;
         set_clocks(CORRECT);
         offline.up()?;
-        sleep(RECOVERY);
+        sleep(SOON);
         follow_advice(&[&m0, &m1, &m2, &worker, &offline], "ca rotate")
     })
 }
