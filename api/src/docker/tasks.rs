@@ -9,10 +9,11 @@ use waxseal_api_types::docker;
 use waxseal_cluster::{
     Lookup, State,
     access::Scope,
+    is_final,
     networks::{NetworkTable, attachments_of},
     objects::{self, IpamOptions, NetworkAttachment, Task, TaskState, TaskStatus},
     observed_state,
-    plan::{is_attachment, is_current, is_replaced, unverified_tasks},
+    plan::{TaskListing, is_attachment, is_current, is_replaced, unverified_tasks},
     task_name,
 };
 
@@ -78,7 +79,14 @@ fn ipam_options(ipam: Option<&IpamOptions>, version: ApiVersion) -> Option<docke
     })
 }
 
-fn task_json(networks: &NetworkTable, task: &Task, version: ApiVersion) -> docker::Task {
+/// A task with the desired state that clients see.
+struct ShownTask {
+    task: Arc<Task>,
+    desired_state: TaskState,
+}
+
+fn task_json(networks: &NetworkTable, shown: &ShownTask, version: ApiVersion) -> docker::Task {
+    let task = &shown.task;
     let meta = Meta::from_object(task.meta());
     docker::Task {
         id: task.id.clone(),
@@ -91,7 +99,7 @@ fn task_json(networks: &NetworkTable, task: &Task, version: ApiVersion) -> docke
         slot: task.slot,
         node_id: task.node_id.clone(),
         status: status_json(task.status()),
-        desired_state: task.desired_state().to_json(),
+        desired_state: shown.desired_state.to_json(),
         networks_attachments: attachments_of(networks, task)
             .iter()
             .filter_map(|other| attachment(other, version))
@@ -221,7 +229,7 @@ fn select(
     scope: &Scope,
     filters: &Filters,
     now: OffsetDateTime,
-) -> Result<Vec<Arc<Task>>, ApiError> {
+) -> Result<Vec<ShownTask>, ApiError> {
     let services = filters
         .values("service")
         .iter()
@@ -262,28 +270,41 @@ fn select(
                 || unverified.contains(task.id.as_str())
                 || is_up_to_date(state, task))
     };
-    // Only progress displays use this filter. Report unverified tasks as starting, because the CLI
-    // doesn't wait for a global service's task that is missing from the list.
-    let shown = |task: &Arc<Task>| {
+    let mut listing = TaskListing::new(state);
+    let show = |task: &Arc<Task>| {
         let mut task = Arc::clone(task);
+        // Only progress displays use the `_up-to-date` filter. They would take a failed task that
+        // is `ready` for one that is about to start.
+        let desired_state = if only_current {
+            task.desired_state()
+        } else {
+            listing.desired_state(&task)
+        };
+        // Report unverified tasks as starting, because the CLI doesn't wait for a global service's
+        // task that is missing from the list.
         if unverified.contains(task.id.as_str())
             && let Some(status) = &mut Arc::make_mut(&mut task).status
         {
             status.set_state(status.state().min(TaskState::Starting));
         }
-        task
+        filters
+            .word("desired-state", desired_state.to_json().as_str())
+            .then_some(ShownTask {
+                task,
+                desired_state,
+            })
     };
     // Clients often poll for a single service, so avoid scanning all tasks in that case.
     Ok(match services.as_slice() {
         [service] => state
             .tasks_of_service(service)
             .filter(|task| is_selected(task))
-            .map(shown)
+            .filter_map(show)
             .collect(),
         _ => state
             .tasks()
             .filter(|task| is_selected(task))
-            .map(shown)
+            .filter_map(show)
             .collect(),
     })
 }
@@ -306,9 +327,12 @@ fn is_up_to_date(state: &State, task: &Task) -> bool {
             observed_state(task),
             TaskState::Shutdown | TaskState::Orphaned
         );
+    // A removed replica's history has no progress to show.
+    let is_history = task.desired_state() == TaskState::Remove && is_final(task);
     state.service(&task.service_id).is_some_and(|service| {
-        is_current(service, task, node) && !is_replaced(state, service, task) && !has_left_node
-    })
+        is_current(service, task, node) && !is_replaced(state, service, task)
+    }) && !has_left_node
+        && !is_history
 }
 
 fn is_listed(task: &Task, filters: &Filters) -> bool {
@@ -317,7 +341,6 @@ fn is_listed(task: &Task, filters: &Filters) -> bool {
         && filters.any("name", |name| task_name(task).starts_with(name))
         && filters.stored_labels("label", &task.service_annotations().labels)
         && filters.any("runtime", |runtime| runtime == "container")
-        && filters.word("desired-state", task.desired_state().to_json().as_str())
 }
 
 async fn inspect(
@@ -328,7 +351,14 @@ async fn inspect(
 ) -> Result<Response, ApiError> {
     let find = move |state: &State| {
         let task = found(scope.find::<Task>(state, &id), "task", &id)?;
-        Ok::<_, ApiError>((task, state.network_table()))
+        let desired_state = TaskListing::new(state).desired_state(&task);
+        Ok::<_, ApiError>((
+            ShownTask {
+                task,
+                desired_state,
+            },
+            state.network_table(),
+        ))
     };
     let (task, networks) = api.store.read(find).await??;
     respond::ok(&task_json(&networks, &task, version))

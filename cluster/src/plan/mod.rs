@@ -55,7 +55,7 @@ pub use nodes::{
     Heartbeat, MISSED_PERIODS, NodesPlan, PERIOD_SPREAD, check_nodes, heartbeat_period,
     is_rejected_join,
 };
-pub use orchestrator::{MAX_REPLICAS, Planned, orchestrate, rollback_blocker};
+pub use orchestrator::{MAX_REPLICAS, Planned, TaskListing, orchestrate, rollback_blocker};
 pub use outcome::{Outcome, may_have_been_unhealthy, outcome, task_error, was_interrupted};
 pub use outgoing::{OutgoingFault, check_outgoing_networks, check_outgoing_task};
 pub use roles::{

@@ -209,6 +209,32 @@ async fn tasks_of_an_earlier_spec_are_not_up_to_date() {
 }
 
 #[tokio::test]
+async fn exited_tasks_have_the_desired_states_that_monitors_expect() {
+    let (cluster, client) = cluster().await;
+    for (id, slot, desired) in [
+        ("waiting", 3, TaskState::Shutdown),
+        ("removed", 4, TaskState::Remove),
+    ] {
+        let mut task = cluster.look(|state| Task::clone(state.task("task1a").unwrap()));
+        (task.id, task.slot) = (id.to_owned(), slot);
+        task.set_desired_state(desired);
+        task.status.as_mut().unwrap().set_state(TaskState::Failed);
+        create(&cluster, task).await;
+    }
+    for (id, desired) in [("waiting", "ready"), ("removed", "shutdown")] {
+        let path = format!(r#"/tasks?filters={{"desired-state":["{desired}"]}}"#);
+        let listed = client.get(&path).await;
+        assert_eq!(ids(&listed), [id]);
+        assert_eq!(listed.1[0]["DesiredState"], desired);
+        assert_eq!(client.get(&format!("/tasks/{id}")).await.1, listed.1[0]);
+    }
+    let path = r#"/tasks?filters={"_up-to-date":["true"],"service":["web"]}"#;
+    let progress = client.get(path).await;
+    assert_eq!(ids(&progress), ["task1a", "task1b", "waiting"]);
+    assert_eq!(progress.1[2]["DesiredState"], "shutdown");
+}
+
+#[tokio::test]
 async fn task_json_matches_the_engine() {
     let (cluster, client) = cluster().await;
     let (status, mut task) = client.get("/v1.41/tasks/task1a").await;

@@ -7,13 +7,17 @@
 
 mod global;
 mod job;
+mod listing;
 mod replicated;
 mod restart;
 mod rollout;
 mod slot;
 mod update;
+mod waiting;
 
 pub(super) use global::is_eligible;
+pub use listing::TaskListing;
+pub(super) use waiting::tasks_awaiting_restart;
 
 #[cfg(test)]
 mod tests;
@@ -31,14 +35,10 @@ use super::{
 use crate::{
     RELEASE_0_4_LEVEL, State, is_final,
     objects::{
-        Availability, Node, Service, Task, TaskChange, TaskOrigin, TaskState,
-        command::Op,
-        nodes::has_availability,
-        service_spec::Mode,
-        tasks::{is_attachment, is_job},
+        Node, Service, Task, TaskChange, TaskOrigin, TaskState, command::Op, service_spec::Mode,
+        tasks::is_attachment,
     },
     observed_state,
-    plan::task::{exited_on_its_own, status_time},
 };
 
 /// Maximum number of slots in a replicated service, enforced by validation.
@@ -165,43 +165,6 @@ pub fn orchestrate(state: &State, now: OffsetDateTime, ids: &mut dyn FnMut() -> 
         service_updates: draft.service_updates,
         wake_at: draft.wake_at,
     }
-}
-
-/// Returns the exited tasks of a service that are restarted after a delay of at most `max_delay`.
-pub(super) fn tasks_awaiting_restart<'a>(
-    state: &'a State,
-    service: &Service,
-    max_delay: time::Duration,
-) -> Vec<&'a Task> {
-    let is_global = matches!(service.spec().mode, Some(Mode::Global(_)));
-    let tasks = state
-        .tasks_of_service(&service.id)
-        .map(|task| &**task)
-        .filter(|_| !is_job(service));
-    let slots = slot::slots_of(tasks, |task| {
-        if is_global {
-            Place::Node(task.node_id.clone())
-        } else {
-            Place::Slot(task.slot)
-        }
-    });
-    let awaiting = slots.values().filter_map(|slot| {
-        let last = *slot.tasks.last().filter(|task| exited_on_its_own(task))?;
-        let view = View {
-            state,
-            now: status_time(last)?,
-        };
-        let SlotState::Due { at, .. } =
-            slot::settle(&view, service, slot, &mut Changes::default())?
-        else {
-            return None;
-        };
-        let has_node = !is_global
-            || !slot::is_displaced(&view, last)
-                && has_availability(view.node(&last.node_id)?, Availability::Active);
-        (has_node && at - view.now <= max_delay).then_some(last)
-    });
-    awaiting.collect()
 }
 
 /// Cleans up tasks that are marked for removal or whose service or network was removed. Network

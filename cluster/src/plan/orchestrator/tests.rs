@@ -2,6 +2,7 @@
 
 mod generative;
 mod jobs;
+mod listing;
 mod replicas;
 mod restarts;
 mod stock;

@@ -12,6 +12,7 @@ mod memberships;
 mod moves;
 mod network_keys;
 mod services;
+mod task_list;
 mod versions;
 
 use std::time::Duration;

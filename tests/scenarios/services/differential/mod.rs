@@ -109,8 +109,12 @@ fn compare(stock: &Service, waxseal: &Service, step: &Step) -> Result<Outcome> {
         "stock Swarm has {expected:?}, and Waxseal has {found:?}"
     );
     // In other steps, newer tasks push failures out of the history of a random slot.
-    // Waxseal keeps a failure through only one scale-down, which marks the task for removal.
-    let is_kept = |task: &Value| state(task) == "failed" && task["DesiredState"] != "remove";
+    // Waxseal keeps a failure through only one scale-down, so its slot must still be in use.
+    let is_in_use = |slot: &Value| {
+        let mut tasks = waxseal.earlier.iter().filter(|task| task["Slot"] == *slot);
+        tasks.any(|task| task["DesiredState"] != "shutdown")
+    };
+    let is_kept = |task: &Value| state(task) == "failed" && is_in_use(&task["Slot"]);
     let had_failed = waxseal.earlier.iter().any(is_kept);
     if found.running.is_empty() && had_failed && stock_failed {
         ensure!(waxseal_failed, "only stock Swarm still lists a failed task");

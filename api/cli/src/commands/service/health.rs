@@ -1,6 +1,8 @@
 //! Reads the findings about one service, so that a command doesn't report success for tasks that
 //! `waxseal doctor` considers broken.
 
+use std::collections::BTreeSet;
+
 use waxseal_api_types::{
     WarningCode as Code,
     docker::{ServiceSpec, TaskState, TaskSummary},
@@ -53,14 +55,21 @@ impl Health {
     }
 
     /// Fails if these findings name a container that its engine can't stop, and the container's
-    /// task has since been removed.
-    pub(super) fn check_removed(&self, remaining: &[TaskSummary]) -> Result<(), Failure> {
+    /// replica has since been removed.
+    pub(super) fn check_removed(
+        &self,
+        up_to_date: &[TaskSummary],
+        all: &[TaskSummary],
+    ) -> Result<(), Failure> {
+        let slots: BTreeSet<u64> = (up_to_date.iter())
+            .filter(|task| task.desired_state != TaskState::Remove)
+            .map(|task| task.slot)
+            .collect();
         let lost = self.problems().find(|finding| {
             finding.code == Code::ContainerUnmanaged
                 && finding.subject.kind == "service"
-                && !remaining.iter().any(|task| {
-                    task.desired_state != TaskState::Remove
-                        && finding.explanation.contains(&task.id)
+                && !all.iter().any(|task| {
+                    slots.contains(&task.slot) && finding.explanation.contains(&task.id)
                 })
         });
         lost.map_or(Ok(()), |finding| {

@@ -266,7 +266,7 @@ impl Watcher<'_> {
             return keep_waiting(wait, service);
         }
         self.check_update(service).await?;
-        self.earlier.check_removed(&all)?;
+        self.earlier.check_removed(tasks, &all)?;
         health.warn();
         let running = counted(tasks.iter().filter(|task| is_running(task)).count(), "task");
         self.printer.line(&match progress {

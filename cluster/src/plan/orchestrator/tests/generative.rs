@@ -16,12 +16,12 @@ use crate::{
         generic_resources::{GenericResourcePool, discrete, named},
         restart_policy::Condition,
         service_spec::Mode,
-        tasks::is_wanted,
+        tasks::{is_job, is_wanted},
         update_config::Order,
     },
     observed_state,
     plan::{
-        is_current, schedule,
+        TaskListing, is_current, schedule,
         testing::{
             World, container, description, engine_node, global, global_job, native_node,
             replicated, replicated_job, task_spec,
@@ -393,6 +393,36 @@ fn as_many_places_as_asked_for(world: &World) {
     }
 }
 
+/// Checks what a monitor sees: each replica is desired unless its restart policy has given up, and
+/// a terminated task is desired only in place of its replacement.
+fn replicas_are_listed_as_desired(world: &World) {
+    let mut listing = TaskListing::new(&world.state);
+    for service in world.state.services().filter(|it| !is_job(it)) {
+        let policy = service.spec().task().restart.unwrap();
+        let always_restarts = policy.condition() == Condition::Any && policy.max_attempts == 0;
+        let mut desired_places = 0;
+        for (place, tasks) in places(world, &service.id) {
+            let mut desired = Vec::new();
+            for task in &tasks {
+                match listing.desired_state(task) {
+                    TaskState::Ready | TaskState::Running => desired.push(task),
+                    TaskState::Shutdown => {}
+                    _ => assert!(!is_final(task), "{task:#?}"),
+                }
+            }
+            if desired.iter().any(|task| is_final(task)) {
+                assert_eq!(desired.len(), 1, "{place}: {desired:#?}");
+                assert_ne!(policy.condition(), Condition::None);
+            }
+            desired_places += u64::from(!desired.is_empty());
+        }
+        if let Some(Mode::Replicated(mode)) = service.spec().mode {
+            assert!(desired_places <= mode.replicas);
+            assert!(desired_places == mode.replicas || !always_restarts);
+        }
+    }
+}
+
 fn history_is_bounded(world: &World) {
     for service in world.state.services() {
         for (place, tasks) in places(world, &service.id) {
@@ -513,6 +543,7 @@ fn check(world: &mut World) {
     nothing_wanted_on_a_node_that_holds_no_tasks(world);
     nothing_ended_is_wanted(world);
     as_many_places_as_asked_for(world);
+    replicas_are_listed_as_desired(world);
     history_is_bounded(world);
     jobs_stay_within_bounds(world);
     generic_resources_are_assigned_once(world);

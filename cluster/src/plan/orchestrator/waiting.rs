@@ -1,0 +1,74 @@
+//! Finds the slots that are waiting for a restart.
+
+use time::Duration;
+
+use super::{
+    View,
+    slot::{SlotState, is_displaced, settle, slots_of},
+};
+use crate::{
+    State, is_final,
+    objects::{
+        Availability, Service, Task, nodes::has_availability, service_spec::Mode, tasks::is_job,
+    },
+    plan::{
+        Place,
+        changes::Changes,
+        task::{exited_on_its_own, status_time},
+    },
+};
+
+/// A slot in which nothing is running, and which gets a new task when its restart delay ends.
+pub(super) struct WaitingSlot<'a> {
+    /// The task that will be replaced.
+    pub(super) last: &'a Task,
+    /// The slot's newest task. It differs from `last` after a failed start-first update.
+    newest: &'a Task,
+    /// The time from the end of `newest` until the replacement is due.
+    delay: Duration,
+}
+
+/// Returns the service's slots that are waiting for a restart. Jobs have none.
+pub(super) fn waiting_slots<'a>(state: &'a State, service: &Service) -> Vec<WaitingSlot<'a>> {
+    let is_global = matches!(service.spec().mode, Some(Mode::Global(_)));
+    let tasks = state.tasks_of_service(&service.id);
+    let tasks = tasks.map(|task| &**task).filter(|_| !is_job(service));
+    let slots = slots_of(tasks, |task| {
+        if is_global {
+            Place::Node(task.node_id.clone())
+        } else {
+            Place::Slot(task.slot)
+        }
+    });
+    let waiting = slots.values().filter_map(|slot| {
+        let newest = *slot.tasks.last().filter(|task| is_final(task))?;
+        let now = status_time(newest)?;
+        let view = &View { state, now };
+        let SlotState::Due { at, last } = settle(view, service, slot, &mut Changes::default())?
+        else {
+            return None;
+        };
+        let has_node = !is_global
+            || !is_displaced(view, newest)
+                && has_availability(view.node(&newest.node_id)?, Availability::Active);
+        let delay = at - now;
+        has_node.then_some(WaitingSlot {
+            last,
+            newest,
+            delay,
+        })
+    });
+    waiting.collect()
+}
+
+/// Returns the exited tasks of a service that are restarted after a delay of at most `max_delay`.
+pub(in crate::plan) fn tasks_awaiting_restart<'a>(
+    state: &'a State,
+    service: &Service,
+    max_delay: Duration,
+) -> Vec<&'a Task> {
+    (waiting_slots(state, service).into_iter())
+        .filter(|slot| exited_on_its_own(slot.newest) && slot.delay <= max_delay)
+        .map(|slot| slot.newest)
+        .collect()
+}
