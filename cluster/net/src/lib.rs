@@ -2,6 +2,7 @@
 
 pub mod http1;
 pub mod links;
+mod netlink;
 mod tcp;
 
 pub use tcp::{connect_tcp, host_and_port, source_address};
