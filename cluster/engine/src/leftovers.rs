@@ -2,7 +2,8 @@
 //!
 //! The engine creates a `vx-` interface on the host and immediately moves it into the network's
 //! namespace. To delete it, the engine first moves it back. If the engine exits between two of
-//! these steps, the interface stays on the host, and no container can join that network again.
+//! these steps, the interface stays on the host, and no container can join a network with that
+//! VXLAN ID again, even in another swarm.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -37,7 +38,7 @@ pub(crate) async fn remove(context: Arc<GateContext>) {
             _ = updates.changed() => false,
         };
         let cluster = updates.borrow_and_update().clone();
-        interfaces.remember(interface_names(&cluster), Instant::now());
+        interfaces.remember(vxlan_ids(&cluster), Instant::now());
         if !is_due || interfaces.ours.is_empty() {
             continue;
         }
@@ -68,32 +69,38 @@ pub(crate) async fn remove(context: Arc<GateContext>) {
     }
 }
 
-/// Returns the names that the engine gives to the interfaces of this node's networks.
-fn interface_names(cluster: &ClusterUpdates) -> Vec<String> {
+/// Returns the VXLAN IDs of this node's networks.
+fn vxlan_ids(cluster: &ClusterUpdates) -> Vec<u32> {
     let tasks = cluster.assigned.iter().flat_map(|set| set.tasks.values());
     let of_node = cluster.node.iter().flat_map(|node| &node.attachments);
     let networks: BTreeMap<_, _> = (tasks.flat_map(|task| &task.networks).chain(of_node))
         .filter_map(|attachment| attachment.network.as_ref())
         .map(|network| (&network.id, network))
         .collect();
-    let names = networks.into_iter().flat_map(|(id, network)| {
-        network_vxlan_ids(network).map(move |vxlan| format!("vx-{vxlan:06x}-{id:.5}"))
-    });
-    names.collect()
+    let ids = networks
+        .into_values()
+        .flat_map(|network| network_vxlan_ids(network));
+    ids.collect()
+}
+
+/// Returns the VXLAN ID in the name of an engine's interface, `vx-ID-NETWORK`.
+fn vxlan_id_in(name: &str) -> Option<u32> {
+    let (id, _network) = name.strip_prefix("vx-")?.split_once('-')?;
+    u32::from_str_radix(id, 16).ok().filter(|_| id.len() == 6)
 }
 
 #[derive(Default)]
 struct Interfaces {
-    /// The names of this node's overlay interfaces, and when it last used each network.
-    ours: BTreeMap<String, Instant>,
+    /// The VXLAN IDs of this node's networks, and when it last used each ID.
+    ours: BTreeMap<u32, Instant>,
     /// When each unused VXLAN interface was first seen on the host, by index.
     idle: BTreeMap<u32, Instant>,
 }
 
 impl Interfaces {
-    fn remember(&mut self, names: Vec<String>, now: Instant) {
+    fn remember(&mut self, ids: Vec<u32>, now: Instant) {
         self.ours.retain(|_, used| now - *used < MEMORY);
-        self.ours.extend(names.into_iter().map(|name| (name, now)));
+        self.ours.extend(ids.into_iter().map(|id| (id, now)));
     }
 
     /// Returns the leftovers among the host's interfaces. `heard` is the time of the engine's last
@@ -110,7 +117,8 @@ impl Interfaces {
         let since = |it: &InterfaceInfo| (it.index, *self.idle.get(&it.index).unwrap_or(&now));
         self.idle = all.iter().map(since).collect();
         all.retain(|it| {
-            self.ours.contains_key(&it.name) && heard >= Some(self.idle[&it.index] + SETTLE_TIME)
+            vxlan_id_in(&it.name).is_some_and(|id| self.ours.contains_key(&id))
+                && heard >= Some(self.idle[&it.index] + SETTLE_TIME)
         });
         all
     }
@@ -129,7 +137,7 @@ mod tests {
         let start = Instant::now();
         let at = |second| start + Duration::from_secs(second);
         let mut interfaces = Interfaces::default();
-        interfaces.remember(vec![OURS.to_owned()], start);
+        interfaces.remember(vec![0x1001], start);
         (0..60).find(|second| {
             let mut link = InterfaceInfo {
                 name: OURS.to_owned(),
@@ -149,10 +157,14 @@ mod tests {
 
     #[test]
     fn other_interfaces_and_those_in_use_are_kept() {
-        assert_eq!(
-            found_at(60, |_, it| it.name = "vx-001001-other".into()),
-            None
-        );
+        for name in [
+            "vx-001002-abcde",
+            "vx-1001-lan",
+            "vx-001001",
+            "flannel.4097",
+        ] {
+            assert_eq!(found_at(60, |_, it| it.name = name.into()), None, "{name}");
+        }
         assert_eq!(found_at(60, |_, it| it.kind = Some("dummy".into())), None);
         assert_eq!(found_at(60, |_, it| it.is_up = true), None);
         assert_eq!(found_at(60, |_, it| it.master = Some(2)), None);
@@ -164,6 +176,12 @@ mod tests {
         assert_eq!(found_at(60, |second, it| it.index = second as u32), None);
         // The engine is frozen.
         assert_eq!(found_at(2, |_, _| {}), None);
+    }
+
+    #[test]
+    fn an_earlier_swarms_leftover_is_found_by_its_vxlan_id() {
+        let rename = |_, it: &mut InterfaceInfo| it.name = "vx-001001-other".into();
+        assert_eq!(found_at(60, rename), Some(3));
     }
 
     #[test]

@@ -11,12 +11,13 @@ fn a_leftover_overlay_interface_is_removed() -> Result<()> {
     scenario("leftover-vxlan", |scene| {
         let swarm = EngineSwarm::gated(scene, 1, 0, &[], &[])?;
         let docker = swarm.docker();
-        let id = docker.ok_line(
+        docker.ok_line(
             "network create -d overlay -o com.docker.network.driver.overlay.vxlanid_list=5000 back",
         )?;
-        // Create the leftover manually, because the engine leaves one behind only in a race. The
-        // other two interfaces don't belong to this cluster.
-        let (host, leftover) = (swarm.switch.space(0), format!("vx-001388-{id:.5}"));
+        // Create the leftover manually, because the engine leaves one behind only in a race. Its
+        // name ends with the ID of an earlier swarm's network. The other two interfaces have VXLAN
+        // IDs that this cluster doesn't use.
+        let (host, leftover) = (swarm.switch.space(0), "vx-001388-older");
         host.shell(&format!(
             "ip link add {leftover} type vxlan id 5000 dstport 4789
              ip link add vx-001389-other type vxlan id 5001 dstport 4789
@@ -37,7 +38,7 @@ fn a_leftover_overlay_interface_is_removed() -> Result<()> {
             .filter(|it| it.contains("left behind"))
             .collect();
         ensure!(
-            removed.len() == 1 && removed[0].contains(&leftover),
+            removed.len() == 1 && removed[0].contains(leftover),
             "{removed:?}"
         );
         Ok(())
