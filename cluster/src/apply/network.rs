@@ -15,7 +15,7 @@ use crate::{
     state::{
         State,
         change::Change,
-        feature_level::{NETWORKS_LEVEL, RETIRED_KEYS_LEVEL, SUBNET_SIZE_LEVEL},
+        feature_level::{NETWORKS_LEVEL, RELEASE_0_6_LEVEL, RETIRED_KEYS_LEVEL, SUBNET_SIZE_LEVEL},
         meta::Stamp,
     },
     validate::validate_network_spec,
@@ -89,6 +89,9 @@ impl State {
             .as_ref()
             .ok_or(Refusal::missing("network spec"))?;
         validate_network_spec(spec)?;
+        if spec.ipv6_enabled {
+            self.require_level(RELEASE_0_6_LEVEL, "IPv6 in a swarm-scoped network")?;
+        }
         let mut configs = spec.ipam.iter().flat_map(|ipam| &ipam.configs);
         if configs.any(|config| !config.subnet.is_empty() && automatic_size(config).is_some()) {
             self.require_level(SUBNET_SIZE_LEVEL, "requesting a subnet by its size")?;

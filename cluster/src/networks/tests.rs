@@ -748,3 +748,24 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn a_node_local_network_can_have_ipv6_from_level_19() {
+    let bridge = |name: &str, subnet: &str| {
+        let mut network = network(name, subnet);
+        let spec = network.spec.as_mut().unwrap();
+        spec.ipv6_enabled = true;
+        spec.driver_config.get_or_insert_default().name = "bridge".into();
+        network
+    };
+    let mut state = started();
+    set_level(&mut state, crate::RELEASE_0_5_LEVEL);
+    let refusal = create(&mut state, bridge("egress", "")).unwrap_err();
+    assert!(refusal.to_string().contains("level 19"), "{refusal}");
+    set_level(&mut state, crate::RELEASE_0_6_LEVEL);
+    assert!(create(&mut state, bridge("egress", "fd00::/129")).is_err());
+    assert!(create(&mut state, network("overlay", "fd00::/64")).is_err());
+    create(&mut state, bridge("egress", "")).unwrap();
+    create(&mut state, bridge("fixed", "fd00::/64")).unwrap();
+    assert!(state.network_table()["id-egress"].spec().ipv6_enabled);
+}

@@ -2,7 +2,7 @@
 
 use std::net::Ipv4Addr;
 
-use ipnet::Ipv4Net;
+use ipnet::{Ipv4Net, Ipv6Net};
 use waxseal_secrets::check_labels;
 
 use super::{labels_of, service::check_name};
@@ -33,7 +33,8 @@ pub fn validate_network_spec(spec: &NetworkSpec) -> Result<(), Refusal> {
              applied by users"
         )));
     }
-    if spec.ipv6_enabled {
+    let is_overlay = requested_driver(spec) == OVERLAY;
+    if spec.ipv6_enabled && is_overlay {
         return Err(Refusal::invalid(
             "overlay networks don't support IPv6, because Docker Engine doesn't carry it between \
              nodes; omit --ipv6",
@@ -42,7 +43,7 @@ pub fn validate_network_spec(spec: &NetworkSpec) -> Result<(), Refusal> {
     if spec.ingress && spec.attachable {
         return Err(Refusal::invalid("ingress network cannot be attachable"));
     }
-    if spec.ingress && requested_driver(spec) != OVERLAY {
+    if spec.ingress && !is_overlay {
         return Err(Refusal::invalid(
             "an ingress network must use the overlay driver",
         ));
@@ -62,7 +63,13 @@ pub fn validate_network_spec(spec: &NetworkSpec) -> Result<(), Refusal> {
             configs.len()
         )));
     }
-    configs.iter().try_for_each(check_ipam)
+    // Engines ignore the subnets in the spec of a node-local network.
+    let is_ipv6 =
+        |config: &&IpamConfig| spec.ipv6_enabled && config.subnet.parse::<Ipv6Net>().is_ok();
+    configs
+        .iter()
+        .filter(|config| !is_ipv6(config))
+        .try_for_each(check_ipam)
 }
 
 fn check_ipam(config: &IpamConfig) -> Result<(), Refusal> {
