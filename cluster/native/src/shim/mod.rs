@@ -100,7 +100,8 @@ pub fn shim_main() -> ExitCode {
 }
 
 /// Resets inherited state. Restores the default signal actions, blocks all signals, closes all
-/// descriptors above 2, sets a private umask, starts a new session, and forbids new privileges.
+/// descriptors above 2, sets a private umask, starts a new session, resets the OOM score, and
+/// forbids new privileges.
 fn reset_inherited_state() -> io::Result<()> {
     signals::reset()?;
     signals::block_all()?;
@@ -115,6 +116,8 @@ fn reset_inherited_state() -> io::Result<()> {
     rustix::process::umask(Mode::from_raw_mode(0o077));
     // This fails if the process is already a session leader, which is just as good.
     let _ = rustix::process::setsid();
+    // The kernel must kill tasks before the daemon. Raising the score is always allowed.
+    let _ = harden::reset_oom_score();
     harden::no_new_privileges()
 }
 

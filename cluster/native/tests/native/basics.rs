@@ -17,6 +17,7 @@ pub(crate) const CASES: &[(&str, Case)] = &[
     case!(a_log_is_followed_to_its_end),
     case!(environment_directory_hostname),
     case!(privileges),
+    case!(the_oom_score_is_not_inherited),
     case!(user_and_groups, root),
     case!(pid_one_and_init, pid_namespace),
     case!(no_network),
@@ -44,6 +45,19 @@ async fn rejected_before_anything_starts(_: Setting) {
         .count();
     assert_eq!(left, 0);
     assert!(!host.executor.limits_enforceable());
+}
+
+async fn the_oom_score_is_not_inherited(setting: Setting) {
+    // This process isn't dumpable, so only root could change its score.
+    let dumpable = rustix::process::DumpableBehavior::Dumpable;
+    rustix::process::set_dumpable_behavior(dumpable).unwrap();
+    std::fs::write("/proc/self/oom_score_adj", "123").unwrap();
+    let (host, print) = (Host::new(), "cat /proc/self/oom_score_adj");
+    assert_eq!(host.output(script("t1", print)).await.1.trim(), "0");
+    if setting.root {
+        let task = changed("t2", print, |spec| spec.oom_score_adj = 7);
+        assert_eq!(host.output(task).await.1.trim(), "7");
+    }
 }
 
 async fn commands_that_cannot_start(_: Setting) {

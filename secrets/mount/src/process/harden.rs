@@ -52,6 +52,15 @@ pub fn no_new_privileges() -> io::Result<()> {
     Ok(rustix::thread::set_no_new_privs(true)?)
 }
 
+/// Resets the OOM score adjustment that this process inherited. Unless the process is root, call
+/// this before [`set_undumpable`].
+///
+/// # Errors
+/// Returns the OS error. An unprivileged process can't always lower its score.
+pub fn reset_oom_score() -> io::Result<()> {
+    std::fs::write("/proc/self/oom_score_adj", "0")
+}
+
 /// Marks every open descriptor except 0–2 close-on-exec.
 ///
 /// # Errors

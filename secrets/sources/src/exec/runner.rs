@@ -10,7 +10,10 @@ use std::{
     time::Duration,
 };
 
-use rustix::process::{Pid, Signal, kill_process_group};
+use rustix::{
+    fs::{Mode, OFlags, open},
+    process::{Pid, Signal, kill_process_group},
+};
 use tokio::{
     io::{AsyncRead, AsyncReadExt, AsyncWriteExt},
     process::{Child, ChildStdin, Command},
@@ -85,6 +88,7 @@ impl CommandLine {
         supervise(command, run, true, |_| ()).await
     }
 
+    #[expect(unsafe_code, reason = "the OOM score is reset between fork and exec")]
     fn command(&self) -> Command {
         let mut command = Command::new(&self.program);
         command
@@ -92,8 +96,22 @@ impl CommandLine {
             .current_dir("/")
             .stdout(Stdio::piped())
             .stderr(Stdio::piped());
+        let prepare = || {
+            // Only root can do this in a copy of the daemon, which isn't dumpable.
+            let _ = reset_oom_score();
+            Ok(())
+        };
+        // SAFETY: the closure only makes system calls. It doesn't allocate memory or take locks.
+        unsafe { command.pre_exec(prepare) };
         command
     }
+}
+
+/// Drops the daemon's protection from the OOM killer, so that the kernel kills a program first.
+fn reset_oom_score() -> io::Result<usize> {
+    let flags = OFlags::WRONLY | OFlags::CLOEXEC;
+    let file = open(c"/proc/self/oom_score_adj", flags, Mode::empty())?;
+    Ok(rustix::io::write(file, b"0")?)
 }
 
 /// Writes the first part of the input to the pipe, starts the program, and returns the unwritten
@@ -229,6 +247,15 @@ mod tests {
     async fn a_short_input_arrives_even_if_nothing_is_written_after_the_start() {
         let (child, _) = start(cat().command(), b"key").unwrap();
         assert_eq!(child.wait_with_output().await.unwrap().stdout, b"key");
+    }
+
+    #[tokio::test]
+    async fn a_program_does_not_inherit_the_oom_score() {
+        // Any user can raise the score, and then lower it again.
+        std::fs::write("/proc/self/oom_score_adj", "123").unwrap();
+        let program: CommandLine = "/bin/cat /proc/self/oom_score_adj".parse().unwrap();
+        let output = program.command().output().await.unwrap();
+        assert_eq!(output.stdout, b"0\n");
     }
 
     #[tokio::test]

@@ -24,6 +24,8 @@ pub(super) const ALL: [&str; 4] = [OWN_SOCKET, OWN_SERVICE, ENGINE_SERVICE, ENGI
 
 /// Returns the contents of the files in [`ALL`]. `group` gets access to the standard socket.
 pub(super) fn contents(group: &str) -> [String; 4] {
+    // A socket that reaches the start or trigger limit stays closed. The poll limit only slows down
+    // the restarts that a waiting client causes. Before version 255, systemd ignores that setting.
     let own_socket = format!(
         "[Unit]
 Description=Docker API socket, served by Waxseal
@@ -31,12 +33,15 @@ Wants=docker.socket
 After=docker.socket
 ConditionPathExists=/etc/systemd/system/{ENGINE_SOCKET}
 ConditionPathExists=/run/docker-engine.sock
+StartLimitIntervalSec=0
 
 [Socket]
 ListenStream=/run/docker.sock
 SocketMode=0660
 SocketUser=root
 SocketGroup={group}
+TriggerLimitIntervalSec=0
+PollLimitBurst=2
 "
     );
     let own_service = "[Unit]
