@@ -39,6 +39,8 @@ pub(crate) struct DaemonContext {
     pub(crate) raft_join: RaftJoin,
     /// The reason why the metrics address can't be bound.
     pub(crate) metrics_error: Mutex<Option<String>>,
+    /// The reason why the user API's address can't be bound.
+    pub(crate) user_api_error: Mutex<Option<String>>,
 }
 
 /// The state that a manager's join shares with `swarm leave`.
@@ -77,6 +79,7 @@ impl DaemonContext {
             unlocks,
             raft_join: RaftJoin::default(),
             metrics_error: Mutex::default(),
+            user_api_error: Mutex::default(),
         })
     }
 

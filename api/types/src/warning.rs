@@ -261,9 +261,11 @@ pub enum WarningCode {
     /// A manager runs application tasks. Global services and services with a `node.role` constraint
     /// are meant to run there, so they aren't reported.
     TasksOnManager,
-    /// After a reload, a node can't listen on its metrics address. The production checklist also
-    /// reports a node that has no metrics address.
+    /// A node can't listen on its metrics address. The production checklist also reports a node
+    /// that has no metrics address.
     MetricsOff,
+    /// A node can't listen on its address for users.
+    UserApiOff,
     /// An overlay network sends traffic between hosts without encryption.
     UnencryptedNetwork,
     /// A service's environment has variables that look like passwords.
@@ -478,6 +480,7 @@ mod tests {
         (WarningCode::RootNativeTasks, "root_native_tasks"),
         (WarningCode::TasksOnManager, "tasks_on_manager"),
         (WarningCode::MetricsOff, "metrics_off"),
+        (WarningCode::UserApiOff, "user_api_off"),
         (WarningCode::UnencryptedNetwork, "unencrypted_network"),
         (WarningCode::PlaintextPassword, "plaintext_password"),
         (WarningCode::VariablesMissing, "variables_missing"),

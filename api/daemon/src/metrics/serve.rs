@@ -11,7 +11,7 @@ use tokio_util::task::AbortOnDropHandle;
 use super::{FindingsCache, page, text_format};
 use crate::{
     daemon::Daemon,
-    sockets::{SocketError, metrics_address::MetricsAddress},
+    sockets::{SocketError, metrics_address::MetricsAddress, optional},
 };
 
 /// Maximum number of open connections. Additional scrapers wait in the socket's backlog.
@@ -22,20 +22,18 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(150);
 const MAX_HEAD_BYTES: usize = 16 << 10;
 /// Delay after a failed accept, such as when file descriptors run out.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
-/// Interval between attempts to listen, such as while a VPN interface is down.
-const LISTEN_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Serves metrics until the returned value is dropped, and follows reloads of the address.
 ///
 /// # Errors
-/// Returns [`SocketError::Metrics`] if the initial address can't be bound.
+/// Returns [`SocketError::Metrics`] if another process has the initial address.
 pub(crate) async fn serve(daemon: &Arc<Daemon>) -> Result<AbortOnDropHandle<()>, SocketError> {
     let mut live = daemon.context.config.live.clone();
     let mut address = live.borrow_and_update().metrics_addr.clone();
     let mut listener = None;
     if let Some(address) = address.clone() {
-        let bound = address.listen().await;
-        listener = Some(bound.map_err(|source| SocketError::Metrics { address, source })?);
+        let bound = optional::at_startup(address.listen().await);
+        listener = bound.map_err(|source| SocketError::Metrics { address, source })?;
     }
     let daemon = Arc::clone(daemon);
     Ok(AbortOnDropHandle::new(tokio::spawn(async move {
@@ -61,20 +59,11 @@ async fn serve_on(
     let listener = match (address, bound) {
         (None, _) => return pending().await,
         (_, Some(listener)) => listener,
-        (Some(address), None) => loop {
-            let error = match address.listen().await {
-                Ok(listener) => break listener,
-                Err(error) => format!(
-                    "cannot serve metrics on {address}, so a daemon restart would fail: {error}"
-                ),
-            };
-            if last_error.lock().replace(error.clone()).as_ref() != Some(&error) {
-                tracing::error!("{error}");
-            }
-            tokio::time::sleep(LISTEN_INTERVAL).await;
-        },
+        (Some(address), None) => {
+            let failure = format!("cannot serve metrics on {address}");
+            optional::wait_for(|| address.listen(), &failure, last_error).await
+        }
     };
-    *last_error.lock() = None;
     accept(listener, Arc::clone(daemon)).await;
 }
 

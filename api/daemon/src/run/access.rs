@@ -4,7 +4,8 @@ use std::{fmt, io, sync::Arc};
 
 use parking_lot::Mutex;
 use time::OffsetDateTime;
-use tokio::sync::watch;
+use tokio::sync::{SetOnce, watch};
+use tokio_util::task::AbortOnDropHandle;
 use waxseal_api::Listener;
 use waxseal_ca::{
     AccessCa, canonical_host,
@@ -20,7 +21,7 @@ use crate::{
     config::RestrictedSocket,
     daemon::Daemon,
     error::AnyError,
-    sockets::{SocketError, listen, listen_on, tls::TlsError},
+    sockets::{SocketError, listen, listen_on, optional, tls::TlsError},
 };
 
 /// Prepares a restricted socket's directory for use in containers. Errors are ignored, because
@@ -36,8 +37,11 @@ fn prepare_directory(socket: &std::path::Path) {
     let _ = fs::remove_dir(socket);
 }
 
-/// Opens the restricted sockets and the user API.
-pub(crate) async fn listeners(daemon: &Arc<Daemon>) -> Result<Vec<Listener>, RunError> {
+/// Opens the restricted sockets and the user API. The user API waits for a missing address until
+/// the returned handle is dropped.
+pub(crate) async fn listeners(
+    daemon: &Arc<Daemon>,
+) -> Result<(Vec<Listener>, Option<AbortOnDropHandle<()>>), RunError> {
     let config = &daemon.context.config;
     let mut listeners = Vec::new();
     for socket in &config.sockets {
@@ -52,19 +56,32 @@ pub(crate) async fn listeners(daemon: &Arc<Daemon>) -> Result<Vec<Listener>, Run
         };
         listeners.push(Listener::restricted(listener, credential));
     }
-    if let Some((host, port)) = &config.user_api {
-        let listener = listen_on(host, *port).await;
-        let listener = listener.map_err(|source| SocketError::UserApi { source })?;
-        let source = Arc::new(ApiCertificate {
-            daemon: Arc::clone(daemon),
-            signed: Mutex::default(),
-        });
-        let clock = Arc::clone(&daemon.context.clock);
-        let tls = user_api_tls(source, clock, config.allow_tls12);
-        let tls = tls.map_err(|error| TlsError::Config(error.into()))?;
-        listeners.push(Listener::users(listener, watch::channel(Some(tls)).1));
-    }
-    Ok(listeners)
+    let Some((host, port)) = config.user_api.clone() else {
+        return Ok((listeners, None));
+    };
+    let bound = optional::at_startup(listen_on(&host, port).await);
+    let bound = bound.map_err(|source| SocketError::UserApi { source })?;
+    let socket = Arc::new(SetOnce::new_with(bound));
+    let source = Arc::new(ApiCertificate {
+        daemon: Arc::clone(daemon),
+        signed: Mutex::default(),
+    });
+    let clock = Arc::clone(&daemon.context.clock);
+    let tls = user_api_tls(source, clock, config.allow_tls12);
+    let tls = tls.map_err(|error| TlsError::Config(error.into()))?;
+    listeners.push(Listener::users(
+        Arc::clone(&socket),
+        watch::channel(Some(tls)).1,
+    ));
+    let context = Arc::clone(&daemon.context);
+    let waiting = tokio::spawn(async move {
+        if !socket.initialized() {
+            let failure = format!("cannot accept connections from users on {host}");
+            let listen = || listen_on(&host, port);
+            let _ = socket.set(optional::wait_for(listen, &failure, &context.user_api_error).await);
+        }
+    });
+    Ok((listeners, Some(AbortOnDropHandle::new(waiting))))
 }
 
 /// Replaces the main socket's error messages, which suggest the wrong flags.

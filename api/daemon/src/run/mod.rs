@@ -114,7 +114,8 @@ async fn serve(
     let (mut listeners, _renewing) = listeners(config, &context.clock, activated).await?;
     let stopped = CancellationToken::new();
     let daemon = Daemon::new(Arc::clone(&context), stopped.clone());
-    listeners.extend(access::listeners(&daemon).await?);
+    let (with_roles, _waiting) = access::listeners(&daemon).await?;
+    listeners.extend(with_roles);
     let restricted = config.sockets.iter().map(|socket| &socket.path);
     own_sockets.extend(restricted.clone().cloned());
     if let Some(engine) = &config.engine {

@@ -3,6 +3,7 @@
 pub(crate) mod activated;
 pub(crate) mod engine;
 pub(crate) mod metrics_address;
+pub(crate) mod optional;
 pub(crate) mod tls;
 
 use std::{

@@ -229,6 +229,9 @@ pub(super) fn entry(code: Code) -> Entry {
         Code::MetricsOff => (Warning, Host, "", "A node doesn't serve metrics",
             "set metrics-addr in that node's daemon.json to one of its addresses and a free port, \
              and run systemctl reload waxseal there"),
+        Code::UserApiOff => (Warning, Host, "", "A node doesn't accept connections from users",
+            "bring up that node's interface or VPN, and the daemon listens automatically; if the \
+             address is wrong, change user-api in its daemon.json, and restart the daemon"),
         Code::UnencryptedNetwork => (Notice, Admin, "",
             "An overlay network isn't encrypted",
             "if you don't trust the network between your hosts, create it again with --opt \

@@ -13,7 +13,7 @@ use sha2::{Digest, Sha256};
 use time::OffsetDateTime;
 use tokio::{
     net::{TcpListener, TcpStream, UnixListener, UnixStream},
-    sync::{OwnedSemaphorePermit, Semaphore, watch},
+    sync::{OwnedSemaphorePermit, Semaphore, SetOnce, watch},
 };
 use tokio_rustls::{TlsAcceptor, rustls::ServerConfig, server::TlsStream};
 use tracing::{debug, warn};
@@ -41,7 +41,8 @@ pub enum Listener {
 
 /// A TCP listener with mutual TLS.
 pub struct TlsListener {
-    listener: TcpListener,
+    /// Empty until the host has the address.
+    listener: Arc<SetOnce<TcpListener>>,
     clients: TlsClients,
     handshakes: Arc<Semaphore>,
     sources: Arc<Sources>,
@@ -130,13 +131,14 @@ impl Listener {
     /// Creates a TLS listener. `config` must require client certificates, because every client that
     /// it accepts has full access. Configuration changes apply to new connections.
     pub fn tls(listener: TcpListener, config: watch::Receiver<Arc<ServerConfig>>) -> Listener {
+        let listener = Arc::new(SetOnce::from(listener));
         Listener::with_tls(listener, TlsClients::Administrators(config))
     }
 
     /// Creates a listener for users. `config` must require certificates from the access CA.
-    /// Connections are dropped while there is no configuration.
+    /// Connections are dropped while there is no configuration. `listener` can be set later.
     pub fn users(
-        listener: TcpListener,
+        listener: Arc<SetOnce<TcpListener>>,
         config: watch::Receiver<Option<Arc<ServerConfig>>>,
     ) -> Listener {
         Listener::with_tls(listener, TlsClients::Users(config))
@@ -156,7 +158,7 @@ impl Listener {
         }
     }
 
-    fn with_tls(listener: TcpListener, clients: TlsClients) -> Listener {
+    fn with_tls(listener: Arc<SetOnce<TcpListener>>, clients: TlsClients) -> Listener {
         Listener::Tls(TlsListener {
             listener,
             clients,
@@ -185,7 +187,7 @@ impl Listener {
             Listener::Tls(tls) => {
                 let permit = permit_of(&tls.handshakes).await?;
                 let (stream, source, config) = loop {
-                    let (stream, address) = tls.listener.accept().await?;
+                    let (stream, address) = tls.listener.wait().await.accept().await?;
                     let config = match &tls.clients {
                         TlsClients::Administrators(config) => Some(Arc::clone(&config.borrow())),
                         TlsClients::Users(config) => config.borrow().clone(),

@@ -128,3 +128,26 @@ fn a_forced_manager_ends_its_session_with_the_old_cluster() -> Result<()> {
         })
     })
 }
+
+#[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
+fn the_daemon_waits_for_its_metrics_and_user_api_addresses() -> Result<()> {
+    scenario("late-listeners", |scene| {
+        let switch = Switch::new(scene, 1)?;
+        let mut options = switch.options(0);
+        let flags = ["--metrics-addr=10.98.0.1:9324", "--user-api=10.98.0.1:2376"];
+        options.arguments.extend(flags.map(str::to_owned));
+        let node = Waxseal::start(scene, "manager", &options)?;
+        node.init(&[])?;
+        node.finds("metrics_off")?;
+        node.finds("user_api_off")?;
+        let host = switch.space(0);
+        host.shell("ip address add 10.98.0.1/32 dev eth0")?;
+        node.clears("metrics_off")?;
+        node.clears("user_api_off")?;
+        host.shell("curl -fsS -m 30 --noproxy '*' http://10.98.0.1:9324/metrics")?;
+        // The handshake starts, and curl rejects the cluster's own CA.
+        host.shell("curl -sS -m 30 --noproxy '*' https://10.98.0.1:2376 || [ $? = 60 ]")?;
+        Ok(())
+    })
+}

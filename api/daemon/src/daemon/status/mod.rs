@@ -250,6 +250,8 @@ impl Daemon {
         }));
         let metrics_error = self.context.metrics_error.lock().clone();
         warnings.extend(coded(WarningCode::MetricsOff, metrics_error));
+        let user_api_error = self.context.user_api_error.lock().clone();
+        warnings.extend(coded(WarningCode::UserApiOff, user_api_error));
         let failing = methods.iter().flat_map(|method| &method.problem);
         warnings.extend(coded(WarningCode::UnlockMethodFailing, failing));
         warnings.extend(self.unlock_warnings());

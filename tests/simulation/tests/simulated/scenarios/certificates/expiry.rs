@@ -83,7 +83,7 @@ fn an_unusable_metrics_address_is_reported_after_a_reload() -> Result<()> {
         node.reload()?;
         let doctor = Doctor::on(&node);
         let found = doctor.finds(Code::MetricsOff, Warning, "node manager", "metrics-addr")?;
-        let found = found.says("on 192.0.2.254:9323, so a daemon restart would fail")?;
+        let found = found.says("cannot serve metrics on 192.0.2.254:9323 yet")?;
         let checklist = node.cli.run(&["doctor", "--production"])?.out();
         ensure!(!checklist.contains("serves no metrics"), "{checklist}");
         node.settings["metrics-addr"] = usable;

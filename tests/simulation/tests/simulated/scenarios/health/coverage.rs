@@ -43,6 +43,8 @@ const NOT_SIMULATED: &[Code] = &[
     Code::VariablesMissing,
     // This needs a second interface, and files from an earlier release.
     Code::AddressNotRequested,
+    // This needs an address that appears later.
+    Code::UserApiOff,
     // This needs a gigabyte of audit records.
     Code::AuditLogShort,
     // This needs a peer from a later release.
