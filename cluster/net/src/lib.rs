@@ -1,5 +1,6 @@
 //! Outgoing TCP connections, single HTTP requests, and the host's network interfaces.
 
+pub mod addresses;
 pub mod http1;
 pub mod links;
 mod netlink;

@@ -61,7 +61,9 @@ impl Binding {
         let (address, place) = match found {
             Some((address, entry)) => {
                 let mut neighbors = host.on_interface(&entry.interface, address);
-                neighbors.retain(|neighbor| *neighbor != address);
+                // The stable address replaces a temporary one when that expires.
+                let own = [address, host.stable(address)];
+                neighbors.retain(|neighbor| !own.contains(neighbor));
                 neighbors.truncate(MAX_NEIGHBORS);
                 let name = entry.interface.clone();
                 (address, Place::Present(Interface { name, neighbors }))
@@ -84,7 +86,7 @@ impl Binding {
             Place::Lost(None) => (host.interface_for_subnet(self.address)?, &[][..]),
         };
         let mut new = host.on_interface(name, self.address);
-        new.retain(|address| !neighbors.contains(address));
+        new.retain(|address| !neighbors.contains(address) && host.stable(*address) == *address);
         (new.len() == 1).then(|| new[0])
     }
 

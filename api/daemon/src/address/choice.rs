@@ -314,7 +314,7 @@ impl Addresses {
                 let reachable = self.private_listen().map(|listen| listen.address);
                 let any = self.listen.specific().map(|listen| listen.address);
                 // On a loopback network, the source address doesn't tell the nodes apart.
-                let route = host.toward_managers;
+                let route = host.toward_managers.map(|it| host.stable(it));
                 let route = route.filter(|it| !(it.is_loopback() && any.is_some()));
                 let known = reachable.or(route).or(any);
                 (known.map_or_else(|| host.only_address(), Ok)?, None)
@@ -347,7 +347,7 @@ fn choose_private(external: IpAddr, host: &Host) -> Option<Binding> {
         (host.route)(if external.is_ipv4() { ANY_V4 } else { ANY_V6 }),
         host.only_address().ok(),
     ];
-    let mut candidates = candidates.into_iter().flatten();
+    let mut candidates = candidates.into_iter().flatten().map(|it| host.stable(it));
     let address = candidates.find(|it| !it.is_loopback() && host.find(*it).is_some())?;
     // Nothing translates one public address into another, so the network routes it to this host.
     let is_routed = host.find(external).is_some() && !is_private(address);

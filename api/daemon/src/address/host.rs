@@ -1,6 +1,7 @@
 //! A snapshot of the host's addresses and routes.
 
 use std::{
+    cmp::Reverse,
     collections::BTreeMap,
     net::{IpAddr, Ipv4Addr, SocketAddr},
 };
@@ -35,6 +36,8 @@ pub(super) struct LocalAddress {
     /// Length of the subnet's prefix, in bits.
     pub(super) prefix: u8,
     pub(super) link: Link,
+    /// True for an IPv6 privacy address, which expires within days.
+    pub(super) is_temporary: bool,
 }
 
 impl Host {
@@ -84,6 +87,38 @@ impl Host {
         find(address).or_else(|| find(Ipv4Addr::LOCALHOST.into()).filter(|_| is_in_range))
     }
 
+    /// Returns the address to choose instead of `address`. For a temporary address, that is its
+    /// interface's stable address in the closest subnet, if there is one.
+    pub(super) fn stable(&self, address: IpAddr) -> IpAddr {
+        let Some(temporary) = self.find(address).filter(|it| it.is_temporary) else {
+            return address;
+        };
+        let mut stable = self.on_interface(&temporary.interface, address);
+        stable.retain(|other| self.find(*other).is_some_and(|it| !it.is_temporary));
+        let prefix = Some(u32::from(temporary.prefix));
+        let closeness = |other: &IpAddr| Reverse(shared_bits(address, *other).min(prefix));
+        stable.into_iter().min_by_key(closeness).unwrap_or(address)
+    }
+
+    /// Returns the entries that a node may choose from.
+    fn candidates(&self) -> impl Iterator<Item = &LocalAddress> {
+        let entries = self.addresses.iter();
+        entries.filter(|it| !it.is_temporary || self.stable(it.address) == it.address)
+    }
+
+    /// Returns the fix for container traffic that leaves from `source` instead of the advertised
+    /// address.
+    pub(crate) fn source_fix(&self, source: IpAddr) -> String {
+        match self.find(source).filter(|it| it.is_temporary) {
+            Some(LocalAddress { interface, .. }) => format!(
+                "turn off temporary addresses with `sysctl net/ipv6/conf/{interface}/use_tempaddr=0`, \
+                 and advertise {}",
+                self.stable(source)
+            ),
+            None => format!("run `waxseal node address --data-path-addr {source}` on it"),
+        }
+    }
+
     /// Returns an interface's addresses in the same family as `like`, if other hosts could reach
     /// them.
     pub(super) fn on_interface(&self, interface: &str, like: IpAddr) -> Vec<IpAddr> {
@@ -96,15 +131,10 @@ impl Host {
 
     /// Returns the interface whose subnet contains `address`, unless there are several.
     pub(super) fn interface_for_subnet(&self, address: IpAddr) -> Option<&str> {
-        let shared_bits = |other: IpAddr| match (address, other) {
-            (IpAddr::V4(a), IpAddr::V4(b)) => Some((a.to_bits() ^ b.to_bits()).leading_zeros()),
-            (IpAddr::V6(a), IpAddr::V6(b)) => Some((a.to_bits() ^ b.to_bits()).leading_zeros()),
-            _ => None,
-        };
         let mut matches = self.addresses.iter().filter(|entry| {
             entry.link != Link::Engine
                 && is_reachable(&entry.address)
-                && shared_bits(entry.address) >= Some(entry.prefix.into())
+                && shared_bits(address, entry.address) >= Some(entry.prefix.into())
         });
         let interface = &matches.next()?.interface;
         (matches.all(|entry| entry.interface == *interface)).then_some(interface)
@@ -116,7 +146,7 @@ impl Host {
         if let Ok(address) = name.parse::<IpAddr>() {
             return Ok(Some(address.to_canonical()));
         }
-        let entries = || self.addresses.iter().filter(|it| it.interface == name);
+        let entries = || self.candidates().filter(|it| it.interface == name);
         if let Some(address) = single_candidate(entries().filter(|it| it.address.is_ipv4()))? {
             return Ok(Some(address));
         }
@@ -129,7 +159,7 @@ impl Host {
     pub(super) fn only_address(&self) -> Result<IpAddr, AddressError> {
         for link in [Link::Device, Link::Virtual, Link::Inner] {
             for v4 in [true, false] {
-                let candidates = self.addresses.iter().filter(|entry| {
+                let candidates = self.candidates().filter(|entry| {
                     entry.link == link
                         && entry.address.is_ipv4() == v4
                         && is_reachable(&entry.address)
@@ -165,6 +195,10 @@ fn local_addresses() -> Result<Vec<LocalAddress>, AddressError> {
         None if interfaces::is_docker_bridge(name) => Link::Engine,
         None => Link::Virtual,
     };
+    let temporary = waxseal_net::addresses::temporary().unwrap_or_else(|error| {
+        tracing::debug!(%error, "failed to list temporary IPv6 addresses");
+        Vec::new()
+    });
     Ok(interfaces
         .into_iter()
         .map(|interface| LocalAddress {
@@ -174,9 +208,19 @@ fn local_addresses() -> Result<Vec<LocalAddress>, AddressError> {
                 IfAddr::V6(address) => address.prefixlen,
             },
             link: link(&interface.name),
+            is_temporary: temporary.iter().any(|it| interface.ip() == *it),
             interface: interface.name,
         })
         .collect())
+}
+
+/// Returns the length of the common prefix, or `None` for addresses in different families.
+fn shared_bits(one: IpAddr, other: IpAddr) -> Option<u32> {
+    match (one, other) {
+        (IpAddr::V4(a), IpAddr::V4(b)) => Some((a.to_bits() ^ b.to_bits()).leading_zeros()),
+        (IpAddr::V6(a), IpAddr::V6(b)) => Some((a.to_bits() ^ b.to_bits()).leading_zeros()),
+        _ => None,
+    }
 }
 
 /// Returns the only candidate, if any. Fails if there are several, so that the operator chooses.

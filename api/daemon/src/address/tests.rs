@@ -14,12 +14,14 @@ fn ip(text: &str) -> IpAddr {
 }
 
 /// Returns a host with a loopback interface and these addresses, each written as `INTERFACE=IP`.
+/// A `~` marks a temporary address.
 fn host(entries: &str) -> Host {
     let entry = |text: &str| {
         let (interface, address) = text.split_once('=').unwrap();
         LocalAddress {
             interface: interface.to_owned(),
-            address: ip(address),
+            address: ip(address.trim_start_matches('~')),
+            is_temporary: address.starts_with('~'),
             prefix: if address.contains(':') { 64 } else { 24 },
             link: match interface {
                 "docker0" => Link::Engine,
@@ -435,4 +437,41 @@ proptest! {
             prop_assert_eq!(behind_nat.missing(true, false), None);
         }
     }
+}
+
+#[test]
+fn a_temporary_address_is_not_chosen_while_there_is_a_stable_one() {
+    let mut here = host("eth0=~fd00:1::aa eth0=fd00:1::2 eth0=~fd00:1::bb eth0=fe80::1");
+    for asked in ["", "eth0"] {
+        assert_eq!(choose(ANY, asked, &here).unwrap(), "[fd00:1::2]:2377");
+    }
+    here.addresses.extend(host("eth0=fd00::2").addresses);
+    here.toward_managers = Some(ip("fd00:1::bb"));
+    let joined = Addresses::new(ANY, "", "", &here).unwrap();
+    assert_eq!(engine(&joined), "fd00:1::2 fd00:1::2");
+    assert!(joined.is_secondary_to(ip("fd00:1::bb")));
+    assert!(
+        here.source_fix(ip("fd00:1::bb"))
+            .contains("eth0/use_tempaddr=0")
+    );
+    let behind_nat = Addresses::new(ANY, "2001:db8::9", "", &here).unwrap();
+    assert_eq!(engine(&behind_nat), "fd00:1::2 2001:db8::9");
+    let only = host("eth0=~fd00:1::aa");
+    assert_eq!(choose(ANY, "", &only).unwrap(), "[fd00:1::aa]:2377");
+}
+
+#[test]
+fn only_a_stable_address_replaces_a_lost_one() {
+    let here = host("eth0=~fd00:1::aa eth0=fd00:1::2");
+    let advertised = |asked, later| {
+        let addresses = Addresses::new(ANY, asked, "", &here).unwrap();
+        restart(&addresses, &host(later)).advertise().unwrap().ip()
+    };
+    let renumbered = "eth0=~fd00:2::bb eth0=fd00:2::2";
+    assert_eq!(advertised("", renumbered), ip("fd00:2::2"));
+    // A node keeps a temporary address that it already uses, until that expires.
+    let overlapping = "eth0=~fd00:1::aa eth0=~fd00:1::bb eth0=fd00:1::2";
+    assert_eq!(advertised("fd00:1::aa", overlapping), ip("fd00:1::aa"));
+    let expired = "eth0=~fd00:1::bb eth0=fd00:1::2";
+    assert_eq!(advertised("fd00:1::aa", expired), ip("fd00:1::2"));
 }

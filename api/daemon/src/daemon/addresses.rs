@@ -88,8 +88,8 @@ impl Daemon {
         let source = host.toward_managers();
         if let Some(source) = source.filter(|it| gate.is_some() && new.is_secondary_to(*it)) {
             shown.notes.push(format!(
-                "this host sends container traffic from {source}, which other hosts will drop; add \
-                 `--data-path-addr {source}`"
+                "this host sends container traffic from {source}, which other hosts will drop; {}",
+                host.source_fix(source)
             ));
         }
         let has_moved = (new.listen(), new.advertise()) != (old.listen(), old.advertise());

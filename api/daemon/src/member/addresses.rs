@@ -44,6 +44,11 @@ impl CurrentAddresses {
         self.current.lock().0.clone()
     }
 
+    /// See [`Host::source_fix`].
+    pub(crate) fn source_fix(&self, source: IpAddr) -> String {
+        self.current.lock().1.source_fix(source)
+    }
+
     pub(crate) fn set(&self, addresses: Addresses, host: &Host) {
         *self.current.lock() = (addresses, host.clone());
     }

@@ -317,7 +317,8 @@ pub(super) fn entry(code: Code) -> Entry {
         Code::OverlaySourceDiffers => (Warning, Host, "",
             "Container traffic leaves from the wrong address",
             "on that node, run waxseal node address --data-path-addr with the address that other \
-             hosts see its traffic come from"),
+             hosts see its traffic come from; if that is a temporary IPv6 address, turn off \
+             temporary addresses instead"),
         Code::AddressMissing => (Critical, Host, "", "A node is waiting for its address",
             "bring up that node's interface or VPN, and the node continues automatically; if its \
              host has moved, run waxseal node address on it with the new address"),

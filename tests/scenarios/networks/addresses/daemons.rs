@@ -151,3 +151,28 @@ fn the_daemon_waits_for_its_metrics_and_user_api_addresses() -> Result<()> {
         Ok(())
     })
 }
+
+#[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
+fn a_node_joins_with_its_stable_ipv6_address() -> Result<()> {
+    scenario("temporary-ipv6", |scene| {
+        let switch = Switch::new(scene, 2)?;
+        switch
+            .space(0)
+            .shell("ip address add fd00:99::1/64 dev eth0 nodad")?;
+        let host = switch.space(1);
+        host.shell(
+            "echo 0 >/proc/sys/net/ipv6/conf/eth0/accept_dad
+             echo 2 >/proc/sys/net/ipv6/conf/eth0/use_tempaddr
+             ip address add fd00:99::2/64 dev eth0 nodad mngtmpaddr",
+        )?;
+        eventually("the kernel prefers a temporary address", SOON, || {
+            host.shell("ip route get fd00:99::1 | grep -v 'src fd00:99::2 ' | grep 'src fd00'")
+        })?;
+        let manager = start_daemon(scene, &switch, 0)?;
+        let node = start_daemon(scene, &switch, 1)?;
+        init(&manager, "--advertise-addr fd00:99::1")?;
+        join(&node, &manager, "worker", "")?;
+        super::advertises(&node.engine, "fd00:99::2")
+    })
+}

@@ -286,16 +286,16 @@ impl Daemon {
             warnings.extend(coded(WarningCode::EngineAuthorizationBypassed, bypassed));
             let unreachable = status.unreachable.into_iter();
             warnings.extend(unreachable.map(|other| unreachable_engine(&other)));
-            let source = status.other_source;
-            let own = (self.view().local_manager.as_ref()).map(|it| it.addresses.get());
-            let source = source.filter(|it| own.is_some_and(|own| own.is_secondary_to(*it)));
-            warnings.extend(source.map(|source| {
-                WarningCode::OverlaySourceDiffers.warning(format!(
+            if let Some(source) = status.other_source
+                && let Some(local) = &self.view().local_manager
+                && local.addresses.get().is_secondary_to(source)
+            {
+                warnings.push(WarningCode::OverlaySourceDiffers.warning(format!(
                     "this host sends container traffic from {source}, but other hosts accept it \
-                     only from its advertised address; run `waxseal node address \
-                     --data-path-addr {source}` on it"
-                ))
-            }));
+                     only from its advertised address; {}",
+                    local.addresses.source_fix(source)
+                )));
+            }
         }
         warnings
     }
