@@ -441,6 +441,25 @@ pub struct Node {
     /// Absent for a stock Docker Engine, for a daemon before 0.5.0, and below feature level 18.
     #[prost(message, optional, tag = "360")]
     pub advertised: ::core::option::Option<AdvertisedAddresses>,
+    /// Empty for a stock Docker Engine, for a daemon before 0.6.0, and below feature level 19.
+    #[prost(message, repeated, tag = "485")]
+    pub routes: ::prost::alloc::vec::Vec<HostRoute>,
+}
+/// The IPv4 networks that a node's host is connected to or has a route to, in ascending order.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct HostRoutes {
+    #[prost(message, repeated, tag = "1")]
+    pub routes: ::prost::alloc::vec::Vec<HostRoute>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct HostRoute {
+    #[prost(fixed32, tag = "1")]
+    pub address: u32,
+    #[prost(uint32, tag = "2")]
+    pub prefix_length: u32,
+    /// True if this entry stands for several smaller networks, because the host has too many.
+    #[prost(bool, tag = "3")]
+    pub is_summary: bool,
 }
 /// The IP addresses at which a node says that it can be reached. The node chooses them, so they are
 /// only for display and for reaching its Docker Engine. They must never identify a caller.
@@ -3308,6 +3327,9 @@ pub struct NodeReport {
     pub containers: ::prost::alloc::vec::Vec<ContainerProblem>,
     #[prost(message, optional, tag = "9")]
     pub advertised: ::core::option::Option<AdvertisedAddresses>,
+    /// Absent if they are unknown.
+    #[prost(message, optional, tag = "485")]
+    pub routes: ::core::option::Option<HostRoutes>,
 }
 /// A container that doesn't match the status that its engine has reported for the task.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -5371,6 +5393,9 @@ pub struct NodeObservation {
     /// Unchanged if absent, and removed if empty. Requires feature level 18.
     #[prost(message, optional, tag = "360")]
     pub advertised: ::core::option::Option<AdvertisedAddresses>,
+    /// Unchanged if absent. Requires feature level 19.
+    #[prost(message, optional, tag = "485")]
+    pub routes: ::core::option::Option<HostRoutes>,
 }
 /// Revokes certificates, effective immediately.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

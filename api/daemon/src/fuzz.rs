@@ -49,6 +49,7 @@ pub fn unlock_history(text: &str) -> Option<(Vec<Unlocked>, String)> {
 /// Parses a netlink response in every way, and returns its interface names.
 pub fn interface_names(response: &[u8]) -> io::Result<Vec<String>> {
     let _ = waxseal_net::addresses::parse_dump_part(response, &mut Vec::new());
+    let _ = waxseal_net::routes::parse_dump_part(response, &mut Vec::new());
     let mut links = Vec::new();
     waxseal_net::links::parse_dump_part(response, &mut links)?;
     Ok(interfaces::classify(&links).into_keys().collect())

@@ -15,6 +15,7 @@ mod gather;
 mod identities;
 mod local;
 mod managers;
+mod networks;
 mod nodes;
 mod production;
 mod secrets;
@@ -109,6 +110,7 @@ pub(crate) fn diagnose(inputs: &Inputs, state: Option<&State>) -> Findings {
         nodes::check(inputs, state, &mut all);
         managers::check(inputs, state, &mut all);
         cluster::check(inputs, state, &mut all);
+        networks::check(state, &mut all);
         services::check(inputs, state, &mut all);
         secrets::check(inputs, state, &mut all);
         sources::check(inputs, state, &mut all);

@@ -100,6 +100,9 @@ pub enum WarningCode {
     AddressNotRequested,
     /// The ingress network has no addresses left for some nodes.
     IngressNetworkFull,
+    /// An overlay network's subnet overlaps with a node's address, network, or route. This is only
+    /// a notice if you chose a subnet inside a larger route.
+    SubnetOverlap,
     /// This manager lacks audit records, and no other manager could supply them.
     AuditLogIncomplete,
     /// The audit log has reached its size limit, so new records are pushing out recent history.
@@ -362,6 +365,7 @@ mod tests {
         (WarningCode::AddressMissing, "address_missing"),
         (WarningCode::AddressNotRequested, "address_not_requested"),
         (WarningCode::IngressNetworkFull, "ingress_network_full"),
+        (WarningCode::SubnetOverlap, "subnet_overlap"),
         (WarningCode::AuditLogIncomplete, "audit_log_incomplete"),
         (WarningCode::AuditLogShort, "audit_log_short"),
         (WarningCode::DemotionWaiting, "demotion_waiting"),

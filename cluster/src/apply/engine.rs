@@ -213,6 +213,7 @@ fn merge_engine(host: &Node, engine: &Node, is_full: bool) -> Node {
         checked_position: _,
         released_at: _,
         advertised: _,
+        routes: _,
         // The engine is a worker, so only the daemon can have these.
         role: _,
         ever_manager: _,

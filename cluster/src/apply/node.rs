@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::effect::Effect;
 use crate::{
-    RELEASE_0_4_LEVEL, RELEASE_0_5_LEVEL, Refusal,
+    RELEASE_0_4_LEVEL, RELEASE_0_5_LEVEL, RELEASE_0_6_LEVEL, Refusal,
     objects::{
         Ban, CertificateInUse, CreateNode, Node, NodeObservation, NodeRole, NodeState, NodeStatus,
         ObserveNodes, RemoveNode, Task, TaskState, TaskStatus, UpdateNode,
@@ -335,7 +335,14 @@ fn observe(node: &Node, observation: NodeObservation, stamp: &Stamp, level: u32)
     {
         new.advertised = Some(advertised).filter(|it| !it.node.is_empty());
     }
-    let is_noted = new.released_at != node.released_at || new.advertised != node.advertised;
+    if let Some(reported) = observation.routes
+        && level >= RELEASE_0_6_LEVEL
+    {
+        new.routes = reported.routes;
+    }
+    let is_noted = new.released_at != node.released_at
+        || new.advertised != node.advertised
+        || new.routes != node.routes;
     (parts || has_keys || !is_same || is_noted).then_some(new)
 }
 

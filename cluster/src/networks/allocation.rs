@@ -9,9 +9,9 @@ use std::{
 use ipnet::Ipv4Net;
 
 use crate::{
-    Refusal,
+    RELEASE_0_6_LEVEL, Refusal,
     objects::{
-        Driver, IpamConfig, IpamOptions, Network, NetworkCursors, Node,
+        Driver, HostRoute, IpamConfig, IpamOptions, Network, NetworkCursors, Node,
         ipam_config::AddressFamily,
         names,
         networks::{OVERLAY, VXLAN_IDS, automatic_size, is_ingress, requested_driver},
@@ -148,6 +148,9 @@ impl State {
     /// Returns the next free subnet in the cluster's pools after the most recently allocated one.
     /// Skips subnets that contain a node's address, because tasks couldn't reach that node, and
     /// subnets of removed networks that still have tasks. A `length` of 0 means the default size.
+    ///
+    /// Also skips the nodes' routes. If that leaves no subnet, the widest routes are ignored first.
+    /// A route therefore never blocks allocation, and a wide one doesn't expose the others.
     fn next_subnet(&self, chosen: &Ranges, last: u32, length: u8) -> Result<Ipv4Net, Refusal> {
         let cluster = self.cluster.as_deref();
         let asked = cluster.map_or(&[][..], |cluster| &cluster.default_addr_pool);
@@ -170,40 +173,54 @@ impl State {
             }
             pools.retain(|pool| pool.prefix_len() <= size);
         }
-        let mut avoided = chosen.clone();
         let of_nodes = self.nodes.values().filter_map(|node| node_address(node));
         let of_nodes = of_nodes.map(|address| (address, address));
         let removed = self.lingering_networks().flat_map(|network| nets(network));
-        for (first, last) in of_nodes.chain(removed.map(bounds)) {
-            let end = avoided.entry(first).or_insert(last);
-            *end = last.max(*end);
-        }
-        // Ranges can be nested, so extend each to the farthest end of the ranges before it.
-        let mut end = 0;
-        for last in avoided.values_mut() {
-            end = end.max(*last);
-            *last = end;
-        }
-        let taken = [&self.address_book.allocated.subnets, &avoided];
+        let avoided = ranges_of(
+            chosen
+                .clone()
+                .into_iter()
+                .chain(of_nodes)
+                .chain(removed.map(bounds)),
+        );
         let current = pools
             .iter()
             .position(|pool| pool.contains(&Ipv4Addr::from_bits(last)));
         let after = current.map(|at| (at, u64::from(last) + 1));
         let rest = after.map_or(0, |(at, _)| at + 1);
         let whole = |at: usize| (at, u64::from(pools[at].network().to_bits()));
-        let order = after.into_iter().chain((rest..pools.len()).map(whole));
-        let again = (0..rest).map(whole);
-        order
-            .chain(again)
-            .find_map(|(at, from)| first_free(taken, pools[at], size, from))
-            .ok_or_else(|| {
-                let pools: Vec<String> = pools.iter().map(ToString::to_string).collect();
-                Refusal::precondition(format!(
-                    "all subnets in the address pool {} are in use; specify a subnet (--subnet), \
-                     or remove unused networks (docker network prune)",
-                    pools.join(", ")
-                ))
-            })
+        let search = |routes: &Ranges| {
+            let taken = [&self.address_book.allocated.subnets, &avoided, routes];
+            let order = after.into_iter().chain((rest..pools.len()).map(whole));
+            let mut order = order.chain((0..rest).map(whole));
+            order.find_map(|(at, from)| first_free(taken, pools[at], size, from))
+        };
+        let unused = search(&Ranges::new()).ok_or_else(|| {
+            let pools: Vec<String> = pools.iter().map(ToString::to_string).collect();
+            Refusal::precondition(format!(
+                "all subnets in the address pool {} are in use; specify a subnet (--subnet), or \
+                 remove unused networks (docker network prune)",
+                pools.join(", ")
+            ))
+        })?;
+        let routes = self.routes_by_length();
+        let unrouted = routes.keys().find_map(|shortest| {
+            let nets = routes.range(*shortest..).flat_map(|(_, nets)| nets);
+            search(&ranges_of(nets.copied().map(bounds)))
+        });
+        Ok(unrouted.unwrap_or(unused))
+    }
+
+    /// Returns the routes of all nodes by their prefix length.
+    fn routes_by_length(&self) -> BTreeMap<u8, BTreeSet<Ipv4Net>> {
+        let mut routes: BTreeMap<u8, BTreeSet<Ipv4Net>> = BTreeMap::new();
+        if self.feature_level() >= RELEASE_0_6_LEVEL {
+            let all = self.nodes.values().flat_map(|node| &node.routes);
+            for net in all.filter_map(HostRoute::net) {
+                routes.entry(net.prefix_len()).or_default().insert(net);
+            }
+        }
+        routes
     }
 
     /// Returns the list of VXLAN IDs that the user requested, or else the next free IDs.
@@ -249,23 +266,6 @@ impl State {
         let free: Vec<String> = free.iter().map(ToString::to_string).collect();
         Ok(free.join(","))
     }
-
-    /// Returns the nodes whose address is inside this network. Tasks on the network can't reach
-    /// those nodes.
-    pub fn nodes_within(&self, network: &Network) -> Vec<String> {
-        let nets: Vec<Ipv4Net> = nets(network).collect();
-        let is_within = |node: &&Arc<Node>| {
-            let address = node_address(node);
-            address.is_some_and(|address| {
-                nets.iter()
-                    .any(|net| net.contains(&Ipv4Addr::from_bits(address)))
-            })
-        };
-        let within = self.nodes.values().filter(is_within);
-        within
-            .map(|node| names::node_name(node).to_owned())
-            .collect()
-    }
 }
 
 /// Returns true if two networks share a name or VXLAN ID, or have overlapping subnets.
@@ -279,6 +279,22 @@ pub(super) fn networks_conflict(one: &Network, other: &Network) -> bool {
         || network_vxlan_ids(other).any(|id| ids.contains(&id))
 }
 
+/// Collects ranges that may overlap each other, in the form that [`overlapping`] needs.
+fn ranges_of(all: impl Iterator<Item = (u32, u32)>) -> Ranges {
+    let mut ranges = Ranges::new();
+    for (first, last) in all {
+        let end = ranges.entry(first).or_insert(last);
+        *end = last.max(*end);
+    }
+    // Ranges can be nested, so extend each to the farthest end of the ranges before it.
+    let mut end = 0;
+    for last in ranges.values_mut() {
+        end = end.max(*last);
+        *last = end;
+    }
+    ranges
+}
+
 /// Returns the highest range that overlaps the given range.
 fn overlapping(ranges: &Ranges, (first, last): (u32, u32)) -> Option<(u32, u32)> {
     let (start, end) = ranges.range(..=last).next_back()?;
@@ -286,7 +302,7 @@ fn overlapping(ranges: &Ranges, (first, last): (u32, u32)) -> Option<(u32, u32)>
 }
 
 /// Returns the first free subnet in a pool at or after the address `from`.
-fn first_free(taken: [&Ranges; 2], pool: Ipv4Net, size: u8, from: u64) -> Option<Ipv4Net> {
+fn first_free(taken: [&Ranges; 3], pool: Ipv4Net, size: u8, from: u64) -> Option<Ipv4Net> {
     let step = 1_u64 << (32 - u32::from(size.clamp(pool.prefix_len(), 32)));
     let mut start = from.next_multiple_of(step);
     while start + step - 1 <= u64::from(pool.broadcast().to_bits()) {
@@ -321,7 +337,7 @@ fn complete(asked: IpamConfig, net: Ipv4Net) -> IpamConfig {
 }
 
 /// Returns the address from which a node connects to the managers.
-fn node_address(node: &Node) -> Option<u32> {
+pub(super) fn node_address(node: &Node) -> Option<u32> {
     let addr = &node.status().addr;
     match addr.parse::<IpAddr>().ok()?.to_canonical() {
         IpAddr::V4(address) if !address.is_loopback() => Some(address.to_bits()),

@@ -11,6 +11,7 @@ pub(crate) mod attachment;
 pub(crate) mod endpoint;
 mod keys;
 mod outgoing;
+mod routes;
 mod service_check;
 
 #[cfg(test)]
@@ -20,3 +21,4 @@ pub use crate::objects::networks::NetworkTable;
 pub use crate::state::address_book::{SubnetUsage, allocated::network_vxlan_ids};
 pub use keys::{KEYS_IN_USE, KeySet};
 pub use outgoing::attachments_of;
+pub use routes::Overlap;

@@ -3,6 +3,7 @@
 mod allocation;
 mod containers;
 mod retired_keys;
+mod routes;
 
 use std::{collections::BTreeMap, sync::Arc};
 

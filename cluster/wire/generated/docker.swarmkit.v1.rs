@@ -812,6 +812,9 @@ pub struct SessionRequest {
     /// The state that assigned those values.
     #[prost(message, optional, tag = "322")]
     pub seen: ::core::option::Option<::waxseal_cluster::objects::StatePosition>,
+    /// Heartbeats report later changes.
+    #[prost(message, optional, tag = "485")]
+    pub routes: ::core::option::Option<::waxseal_cluster::objects::HostRoutes>,
 }
 /// The full state, sent when the session starts and after every change.
 #[derive(Clone, PartialEq, ::prost::Message)]

@@ -135,6 +135,7 @@ fn messages() -> Vec<Vec<u8>> {
     let session = swarmkit::SessionRequest {
         held_values: Vec::new(),
         has_unlisted_values: false,
+        routes: None,
         description: Some(description),
         session_id: "session".to_owned(),
         seen: None,

@@ -111,8 +111,8 @@ impl Host {
     pub(crate) fn source_fix(&self, source: IpAddr) -> String {
         match self.find(source).filter(|it| it.is_temporary) {
             Some(LocalAddress { interface, .. }) => format!(
-                "turn off temporary addresses with `sysctl net/ipv6/conf/{interface}/use_tempaddr=0`, \
-                 and advertise {}",
+                "turn off temporary addresses with `sysctl \
+                 net/ipv6/conf/{interface}/use_tempaddr=0`, and advertise {}",
                 self.stable(source)
             ),
             None => format!("run `waxseal node address --data-path-addr {source}` on it"),

@@ -8,6 +8,7 @@ mod choice;
 mod describe;
 mod host;
 pub(crate) mod interfaces;
+pub(crate) mod routes;
 mod stored;
 #[cfg(test)]
 mod tests;

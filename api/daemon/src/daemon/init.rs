@@ -9,7 +9,7 @@ use waxseal_ca::{
     NodeProfile, PublicKeyDigest, Role, RootAuthority, Serial, TOKEN_SECRET_BYTES, TrustBundle,
 };
 use waxseal_cluster::{
-    NewCluster as NewClusterObject, new_cluster,
+    NewCluster as NewClusterObject, RELEASE_0_6_LEVEL, new_cluster,
     objects::{
         Annotations, Availability, Certificate, Cluster, IssuanceState, IssuanceStatus,
         JoinTokens as TokenTexts, ManagerStatus, Membership, Node, NodeRole, NodeSpec, NodeState,
@@ -198,7 +198,7 @@ fn new_state(
     if let Some(level) = context.config.danger_feature_level {
         cluster.feature_level = level;
     }
-    let first = first_node(
+    let mut first = first_node(
         context,
         &cluster,
         authority,
@@ -206,6 +206,10 @@ fn new_state(
         addresses,
         request.availability,
     )?;
+    // The leader allocates the ingress network before this node has a session.
+    if cluster.feature_level >= RELEASE_0_6_LEVEL {
+        first.node.routes = (context.facts.routes)().unwrap_or_default().routes;
+    }
     Ok((cluster, first))
 }
 

@@ -15,6 +15,7 @@ use waxseal_engine::{Gate, GateConfig, GateError};
 use waxseal_native::{NativeConfig, NativeExecutor};
 
 use crate::{
+    address::routes,
     config::{DaemonConfig, LiveConfig},
     context::DaemonContext,
     daemon::{Daemon, cluster::DaemonCluster, status::host::daemon_info},
@@ -193,6 +194,7 @@ fn start_executors(
     let (declared, following) = watch_node_settings(config.live.clone());
     let mut facts = HostFacts::read(env!("CARGO_PKG_VERSION"), declared, enforces_limits);
     facts.identities = identities.can_deliver();
+    facts.routes = routes::read;
     if let Some(level) = config.danger_feature_level {
         facts.feature_level = level;
     }

@@ -407,15 +407,15 @@ fn cluster_warnings(state: &State, id: &str) -> Vec<String> {
         return Vec::new();
     };
     let mut warnings = Vec::new();
-    let within = state.nodes_within(network);
-    if !within.is_empty() {
-        warnings.push(format!(
-            "the subnet of network {} contains the address of {}, which will be unreachable from \
-             tasks on this network; recreate the network with a different --subnet",
+    let overlaps = state.overlaps([&**network].into_iter()).into_iter();
+    warnings.extend(overlaps.filter(|it| !it.is_deliberate).map(|overlap| {
+        format!(
+            "the subnet of network {} overlaps with an address or route of node {}, so its tasks \
+             can't reach those addresses; recreate the network with a different --subnet",
             network_name(network),
-            within.join(", ")
-        ));
-    }
+            state.node_label(overlap.node)
+        )
+    }));
     warnings.extend(encryption::warning(state, network));
     warnings
 }

@@ -327,6 +327,9 @@ pub(super) fn entry(code: Code) -> Entry {
         Code::IngressNetworkFull => (Critical, Admin, "", "The ingress network is full",
             "remove the ingress network, and create it again with a larger subnet (docker network \
              create --ingress)"),
+        Code::SubnetOverlap => (Warning, Admin, "", "An overlay network hides a host's network",
+            "create a network with a --subnet that your hosts don't use, move the services to it, \
+             and remove the old network"),
         Code::AuditLogIncomplete => (Warning, Host, "manager ls", "A manager lacks audit records",
             "start the other managers, which may have the records"),
         Code::AuditLogShort => (Warning, Admin, "audit ls",

@@ -201,12 +201,14 @@ impl SessionLoop {
     ) -> Result<(Streaming<SessionMessage>, SessionMessage), SessionEnd> {
         let call = "Session";
         let held = held_values::report(&self.context).await;
+        let routes = tokio::task::spawn_blocking(self.context.facts.routes).await;
         let mut request = Request::new(SessionRequest {
             description: Some(description),
             session_id: self.session_id.clone(),
             held_values: held.values,
             has_unlisted_values: held.is_partial,
             seen: held.seen,
+            routes: routes.ok().flatten(),
         });
         announce_time(&mut request, self.context.now());
         let mut dispatcher = channel.dispatcher();
@@ -326,7 +328,11 @@ async fn send_heartbeats(
         // A report reads the disk, and a stalled disk must not stop the heartbeats.
         let task = reporting.get_or_insert_with(|| {
             let context = Arc::clone(context);
-            tokio::task::spawn_blocking(move || context.reporter.get()?())
+            tokio::task::spawn_blocking(move || {
+                let mut report = context.reporter.get()?()?;
+                report.routes = (context.facts.routes)();
+                Some(report)
+            })
         });
         let report = time::timeout(REPORT_TIMEOUT, task).await.ok();
         reporting.take_if(|_| report.is_some());

@@ -10,8 +10,8 @@ use waxseal_ca::LiveTls;
 use waxseal_cluster::{
     FEATURE_LEVEL, VARIABLES_LEVEL, feature_level_plugin,
     objects::{
-        EngineDescription, GenericResource, NativePolicy, NodeDescription, NodeTlsInfo, Platform,
-        PluginDescription, Resources, generic_resources,
+        EngineDescription, GenericResource, HostRoutes, NativePolicy, NodeDescription, NodeTlsInfo,
+        Platform, PluginDescription, Resources, generic_resources,
     },
     plan::{
         LABEL_NATIVE_TASKS, LABEL_VERSION, PLUGIN_ENGINE, PLUGIN_ENGINE_LOST,
@@ -68,6 +68,8 @@ pub struct HostFacts {
     pub memory_bytes: i64,
     /// The architecture as reported by the kernel, such as `x86_64`.
     pub architecture: String,
+    /// Reads the host's current routes, which may block. Returns `None` if they are unknown.
+    pub routes: fn() -> Option<HostRoutes>,
 }
 
 impl HostFacts {
@@ -95,6 +97,7 @@ impl HostFacts {
                 .and_then(|text| total_memory(&text))
                 .unwrap_or(0),
             architecture: system.machine().to_string_lossy().into_owned(),
+            routes: || None,
         }
     }
 

@@ -49,6 +49,7 @@ impl Sessions {
 pub(crate) fn sanitize_report(report: &mut NodeReport) {
     // The node's record has these.
     report.advertised = None;
+    report.routes = None;
     report.problems.truncate(MAX_PROBLEMS);
     report.problems.shrink_to_fit();
     for problem in &mut report.problems {

@@ -258,6 +258,7 @@ fn session_message(
             unlock_key_unsaved: false,
             checked_position: None,
             released_at: 0,
+            routes: Vec::new(),
             ..Node::clone(stored)
         };
         let rules = issuer_rules(cluster);

@@ -12,6 +12,7 @@ mod messages;
 mod networks;
 mod registrations;
 mod reports;
+mod routes;
 mod service;
 mod session;
 mod unsaved;

@@ -4,7 +4,7 @@ use std::{
     net::{IpAddr, SocketAddr, UdpSocket},
     pin::Pin,
     sync::Arc,
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use tokio::sync::{mpsc, watch};
@@ -19,8 +19,8 @@ use waxseal_ca::{
 use waxseal_cluster::{
     Change, RELEASE_0_5_LEVEL, awaits_own_engine,
     objects::{
-        AdvertisedAddresses, Node, NodeClock, NodeObservation, NodeState, NodeStatus, ObserveNodes,
-        ReportTasks, TaskReport, command::Op,
+        AdvertisedAddresses, HostRoutes, Node, NodeClock, NodeObservation, NodeState, NodeStatus,
+        ObserveNodes, ReportTasks, TaskReport, command::Op,
     },
     plan::{PERIOD_SPREAD, heartbeat_period},
     random_id, serial_of,
@@ -44,7 +44,7 @@ use super::{
     leadership::OwnLeadership,
     messages::run_session,
     registrations::OrderedTrust,
-    reports,
+    reports, routes,
     session::{Session, SessionRequester, Sessions, StreamSignals, ToNode, invalid_session},
     unsaved,
 };
@@ -185,6 +185,18 @@ impl Dispatcher {
         }
     }
 
+    /// Records a node's routes in the background, if they have changed.
+    fn record_routes(&self, session: &Session, reported: Option<&HostRoutes>) {
+        let routes = (self.core).read(|state| routes::changed(state, &session.node_id, reported?));
+        if routes.is_some() && session.route_writes.allows(Instant::now()) {
+            self.observe_later(NodeObservation {
+                node_id: session.node_id.clone(),
+                routes,
+                ..NodeObservation::default()
+            });
+        }
+    }
+
     fn observe_later(&self, observed: NodeObservation) {
         let noting = self.core.propose_as("dispatcher", observe(observed));
         self.tasks.spawn(async move {
@@ -288,6 +300,7 @@ impl dispatcher_server::Dispatcher for Dispatcher {
             session: Some(session),
         };
         // 3. Record the session before sending the first message.
+        let reported = request.get_mut().routes.take().unwrap_or_default();
         let observed = NodeObservation {
             node_id: identity.node_id.clone(),
             description: description.map(Into::into),
@@ -299,6 +312,7 @@ impl dispatcher_server::Dispatcher for Dispatcher {
             session_started: true,
             clock,
             session_serial: identity.serial.as_bytes().to_vec(),
+            routes: (self.core).read(|state| routes::changed(state, &identity.node_id, &reported)),
             ..NodeObservation::default()
         };
         self.core
@@ -326,6 +340,7 @@ impl dispatcher_server::Dispatcher for Dispatcher {
         }
         if let Some(report) = &request.get_ref().report {
             self.record_advertised(&session.node_id, report.advertised.as_ref());
+            self.record_routes(&session, report.routes.as_ref());
         }
         let ahead_millis = session.record_health(request, self.core.clock.now());
         Ok(Response::new(HeartbeatResponse {

@@ -26,6 +26,7 @@ use super::{
     networks::UnconfirmedKeys,
     registrations::{OrderedTrust, Registrations},
     reports::Reports,
+    routes::WriteLimit,
     signed,
 };
 use crate::rate_limit::{RATE_LIMIT, RATE_WINDOW, try_record_call};
@@ -76,6 +77,7 @@ pub(crate) struct Session {
     /// True if the node presented no earlier session ID, which means that its process is new.
     pub(super) is_new_process: bool,
     pub(super) keys: UnconfirmedKeys,
+    pub(super) route_writes: WriteLimit,
     /// True once the session is in the node's record.
     recorded: AtomicBool,
     /// True once the node has closed the session stream.
@@ -344,6 +346,7 @@ impl Sessions {
             health: Mutex::new(before.and_then(|session| session.health.lock().clone())),
             is_new_process: shown_id.is_empty(),
             keys: UnconfirmedKeys::default(),
+            route_writes: WriteLimit::default(),
             recorded: AtomicBool::new(false),
             left: AtomicBool::new(false),
             opened_at: self.awake_clock.now(),

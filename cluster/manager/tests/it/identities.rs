@@ -102,6 +102,7 @@ async fn open_session(channel: &ManagerChannel, previous_id: &str) -> Streaming<
     let request = SessionRequest {
         held_values: Vec::new(),
         has_unlisted_values: false,
+        routes: None,
         description: Some(NodeDescription {
             engine: Some(engine),
             ..NodeDescription::default()

@@ -218,6 +218,7 @@ impl Member {
         let request = SessionRequest {
             held_values: Vec::new(),
             has_unlisted_values: false,
+            routes: None,
             description: Some(self.description()),
             session_id: self.session_id.clone(),
             seen: None,

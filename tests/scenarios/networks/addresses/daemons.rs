@@ -145,9 +145,9 @@ fn the_daemon_waits_for_its_metrics_and_user_api_addresses() -> Result<()> {
         host.shell("ip address add 10.98.0.1/32 dev eth0")?;
         node.clears("metrics_off")?;
         node.clears("user_api_off")?;
-        host.shell("curl -fsS -m 30 --noproxy '*' http://10.98.0.1:9324/metrics")?;
+        host.shell("curl -fsS -m 9 --noproxy '*' http://10.98.0.1:9324/metrics")?;
         // The handshake starts, and curl rejects the cluster's own CA.
-        host.shell("curl -sS -m 30 --noproxy '*' https://10.98.0.1:2376 || [ $? = 60 ]")?;
+        host.shell("curl -sS -m 9 --noproxy '*' https://10.98.0.1:2376 || [ $? = 60 ]")?;
         Ok(())
     })
 }
@@ -174,5 +174,45 @@ fn a_node_joins_with_its_stable_ipv6_address() -> Result<()> {
         init(&manager, "--advertise-addr fd00:99::1")?;
         join(&node, &manager, "worker", "")?;
         super::advertises(&node.engine, "fd00:99::2")
+    })
+}
+
+#[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
+fn automatic_subnets_avoid_the_routes_of_all_hosts() -> Result<()> {
+    scenario("host-routes", |scene| {
+        let switch = Switch::new(scene, 2)?;
+        switch.space(0).shell(
+            "ip address add 10.0.0.5/23 dev eth0
+             ip route add 0.0.0.0/1 via 10.99.0.254
+             ip route add blackhole 10.0.3.0/24",
+        )?;
+        let host = switch.space(1);
+        host.shell("ip route add 10.0.4.0/24 via 10.99.0.254 table 52")?;
+        let manager = start_daemon(scene, &switch, 0)?;
+        let worker = start_daemon(scene, &switch, 1)?;
+        let subnet = |name: &str| {
+            let network = manager.engine.get(&format!("/networks/{name}"))?;
+            anyhow::Ok(network["IPAM"]["Config"][0]["Subnet"].clone())
+        };
+        let create = |name: &str| {
+            manager
+                .docker
+                .ok(&["network", "create", "-d", "overlay", name])?;
+            subnet(name)
+        };
+        manager.init(&[])?;
+        ensure!(eventually("ingress exists", SOON, || subnet("ingress"))? == "10.0.2.0/24");
+        ensure!(create("first")? == "10.0.3.0/24");
+        join(&worker, &manager, "worker", "")?;
+        ensure!(create("second")? == "10.0.5.0/24");
+        manager.clears("subnet_overlap")?;
+
+        host.shell("ip route add 10.0.0.0/8 via 10.99.0.254")?;
+        let found = manager.finds("subnet_overlap")?;
+        ensure!(found.to_string().contains("10.0.0.0/8"), "{found}");
+        ensure!(create("third")? == "10.0.6.0/24");
+        host.shell("ip route delete 10.0.0.0/8")?;
+        manager.clears("subnet_overlap")
     })
 }

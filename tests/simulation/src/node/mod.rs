@@ -288,6 +288,7 @@ impl HostOverride for SimulatedHost {
         facts.danger_hostname = Some(self.name.clone());
         "x86_64".clone_into(&mut facts.architecture);
         facts.is_root = true;
+        facts.routes = || None;
         // Delivering identities requires a real mount.
         facts.identities = false;
     }

@@ -24,6 +24,7 @@ const NOT_SIMULATED: &[Code] = &[
     Code::NodeCaRejected,
     // These describe the real kernel and file system.
     Code::DiskFilling,
+    Code::SubnetOverlap,
     Code::DataDirectoryOpen,
     Code::MemoryUnprotected,
     Code::ReadDetectionOff,
