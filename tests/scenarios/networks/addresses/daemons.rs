@@ -146,8 +146,8 @@ fn the_daemon_waits_for_its_metrics_and_user_api_addresses() -> Result<()> {
         node.clears("metrics_off")?;
         node.clears("user_api_off")?;
         host.shell("curl -fsS -m 9 --noproxy '*' http://10.98.0.1:9324/metrics")?;
-        // The handshake starts, and curl rejects the cluster's own CA.
-        host.shell("curl -sS -m 9 --noproxy '*' https://10.98.0.1:2376 || [ $? = 60 ]")?;
+        // The daemon responds with a TLS alert, because the cluster has no users.
+        host.shell("curl -sS -m 9 --noproxy '*' https://10.98.0.1:2376 || [ $? = 35 ]")?;
         Ok(())
     })
 }
