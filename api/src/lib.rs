@@ -23,6 +23,9 @@ mod services;
 mod testing;
 mod waxseal;
 
+pub use self::http::server::connection_limit::{
+    ConnectionLimit, Origin, Slot, TrackedBody, TrackedWriter,
+};
 pub use self::http::server::listen::Listener;
 pub use self::http::server::{EngineService, Server, openapi_document};
 pub use cluster::*;

@@ -24,15 +24,45 @@ const WRITE_BURST: f64 = 2000.0;
 /// Sustained rate of records per second. At this rate, one client needs several days to replace the
 /// audit log's contents.
 const WRITE_RATE: f64 = 5.0;
-/// Maximum number of open event, log, and audit streams per client.
+/// Maximum number of open streams of each kind per client.
 const MAX_STREAMS_PER_CLIENT: usize = 64;
 /// Maximum number of such streams for all clients together. It leaves a quarter of the API's
 /// streams to administrators.
 const MAX_STREAMS: usize = 192;
-/// Maximum number of connections per user.
-const MAX_CONNECTIONS_PER_USER: usize = 128;
 /// When there are more clients than this, idle clients are no longer tracked.
 const MAX_IDLE_CLIENTS: usize = 1024;
+
+/// What a stream carries. Each kind has its own limit, so that leaked streams of one kind don't
+/// block the others.
+#[derive(Clone, Copy)]
+pub(crate) enum StreamKind {
+    Events,
+    Logs,
+    AuditRecords,
+}
+
+impl StreamKind {
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            StreamKind::Events => "events",
+            StreamKind::Logs => "logs",
+            StreamKind::AuditRecords => "audit records",
+        }
+    }
+}
+
+/// The same limit for each [`StreamKind`].
+pub(crate) struct StreamLimit([Arc<Semaphore>; 3]);
+
+impl StreamLimit {
+    pub(crate) fn new(streams: usize) -> StreamLimit {
+        StreamLimit(std::array::from_fn(|_| Arc::new(Semaphore::new(streams))))
+    }
+
+    pub(crate) fn try_acquire(&self, kind: StreamKind) -> Option<OwnedSemaphorePermit> {
+        Arc::clone(&self.0[kind as usize]).try_acquire_owned().ok()
+    }
+}
 
 /// A token bucket.
 pub(super) struct Bucket {
@@ -88,29 +118,27 @@ pub(super) fn client_key(actor: &Actor) -> &str {
 
 struct Usage {
     writes: Arc<Mutex<Bucket>>,
-    streams: Arc<Semaphore>,
-    connections: Arc<Semaphore>,
+    streams: StreamLimit,
 }
 
 impl Usage {
     fn is_idle(&mut self) -> bool {
         self.writes.lock().is_full()
-            && self.streams.available_permits() == MAX_STREAMS_PER_CLIENT
-            && self.connections.available_permits() == MAX_CONNECTIONS_PER_USER
+            && (self.streams.0.iter()).all(|it| it.available_permits() == MAX_STREAMS_PER_CLIENT)
     }
 }
 
 /// Each client's usage on this node.
 pub(crate) struct Limits {
     clients: Mutex<HashMap<String, Usage>>,
-    streams: Arc<Semaphore>,
+    streams: StreamLimit,
 }
 
 impl Default for Limits {
     fn default() -> Limits {
         Limits {
             clients: Mutex::default(),
-            streams: Arc::new(Semaphore::new(MAX_STREAMS)),
+            streams: StreamLimit::new(MAX_STREAMS),
         }
     }
 }
@@ -215,18 +243,19 @@ impl Limits {
         if matches!(permission, Deploy | ReadLogs) {
             self.with(actor, |usage| take_records(&usage.writes, 1))?;
         }
-        if !matches!(permission, ReadEvents | ReadLogs | ReadAudit) {
-            return Ok(None);
-        }
-        let own = self.with(actor, |usage| {
-            Arc::clone(&usage.streams).try_acquire_owned()
-        });
-        match (own, Arc::clone(&self.streams).try_acquire_owned()) {
-            (Ok(own), Ok(shared)) => Ok(Some(StreamPermit([own, shared]))),
+        let kind = match permission {
+            ReadEvents => StreamKind::Events,
+            ReadLogs => StreamKind::Logs,
+            ReadAudit => StreamKind::AuditRecords,
+            _ => return Ok(None),
+        };
+        let own = self.with(actor, |usage| usage.streams.try_acquire(kind));
+        match (own, self.streams.try_acquire(kind)) {
+            (Some(own), Some(shared)) => Ok(Some(StreamPermit([own, shared]))),
             _ => Err(too_many(format!(
-                "too many streams of events or logs are open; the limit is \
-                 {MAX_STREAMS_PER_CLIENT} per user or socket and {MAX_STREAMS} in total, so close \
-                 one and try again"
+                "too many streams of {} are open; the limit is {MAX_STREAMS_PER_CLIENT} per user \
+                 or socket and {MAX_STREAMS} in total, so close one and try again",
+                kind.name()
             ))),
         }
     }
@@ -242,12 +271,6 @@ impl Limits {
         METER.scope(Meter { writes, paid }, handler)
     }
 
-    /// Reserves one of a user's connections. Returns `None` if the user has too many.
-    pub(crate) fn connect(&self, actor: &Actor) -> Option<OwnedSemaphorePermit> {
-        let connections = self.with(actor, |usage| Arc::clone(&usage.connections));
-        connections.try_acquire_owned().ok()
-    }
-
     fn with<R>(&self, actor: &Actor, change: impl FnOnce(&mut Usage) -> R) -> R {
         let mut clients = self.clients.lock();
         let key = client_key(actor);
@@ -259,8 +282,7 @@ impl Limits {
         }
         change(clients.entry(key.to_owned()).or_insert(Usage {
             writes: Arc::new(Mutex::new(Bucket::new(WRITE_BURST, WRITE_RATE))),
-            streams: Arc::new(Semaphore::new(MAX_STREAMS_PER_CLIENT)),
-            connections: Arc::new(Semaphore::new(MAX_CONNECTIONS_PER_USER)),
+            streams: StreamLimit::new(MAX_STREAMS_PER_CLIENT),
         }))
     }
 }

@@ -105,10 +105,6 @@ impl Peer {
         }
     }
 
-    pub(crate) fn actor(&self) -> &Actor {
-        &self.actor
-    }
-
     /// Returns the principal of a client that is an administrator regardless of the cluster's
     /// state.
     pub(crate) fn unrestricted(&self) -> Option<&Arc<Principal>> {

@@ -842,6 +842,8 @@ async fn one_client_cannot_use_up_writes_or_streams() {
     }
     assert!(streams.iter().all(|stream| stream.status() == 200));
     assert_eq!(open(&deployer).await.status(), 429);
+    let logs = deployer.get("/services/shop_x/logs?stdout=1").await;
+    assert_eq!(logs.status, 200, "{}", logs.text);
     assert_eq!(open(&world.user(Role::Viewer)).await.status(), 200);
     streams.pop();
     assert_eq!(open(&deployer).await.status(), 200);

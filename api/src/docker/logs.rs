@@ -19,6 +19,7 @@ use tokio::task::JoinSet;
 use waxseal_cluster::objects::{Role, Service, Task};
 
 use crate::{
+    access::limits::StreamKind,
     cluster::{ClusterError, LogLine, LogRequest},
     http::{
         bounded_stream::{self, ChunkSender},
@@ -130,7 +131,7 @@ async fn stream_logs(
     tty: bool,
     mut query: Query,
 ) -> Result<Response, ApiError> {
-    let place = api.reserve_reader()?;
+    let place = api.reserve_reader(StreamKind::Logs)?;
     let now = api.node.now();
     let until = query.until;
     // There are no new lines if `until` is in the past.

@@ -1,5 +1,6 @@
 //! Tests the server in front of a fake engine on a Unix socket.
 
+mod connections;
 mod fake;
 mod http2;
 mod lookups;

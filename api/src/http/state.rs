@@ -16,7 +16,7 @@ use waxseal_cluster::{
 };
 
 use crate::{
-    access::limits,
+    access::limits::{self, StreamKind, StreamLimit},
     cluster::{Cluster, ClusterError, NodeControl, Registry, StateReader, Store, Takeover},
     http::{
         commit,
@@ -35,7 +35,7 @@ const SMALL_BODY_BYTES: usize = 64 << 10;
 const BODY_BUDGET_KIB: usize = 64 << 10;
 /// Maximum attempts to update an object that managers are modifying concurrently.
 const REPLACE_ATTEMPTS: usize = 10;
-/// Maximum number of clients that can stream events or logs concurrently.
+/// Maximum number of clients that can read each kind of stream concurrently.
 const MAX_READERS: usize = 256;
 /// Timeout for control API calls.
 const CONTROL_TIMEOUT: Duration = Duration::from_secs(20);
@@ -59,7 +59,7 @@ pub(crate) struct Api {
     /// The OpenAPI document, which is built on first use because few clients need it.
     pub(crate) openapi: LazyLock<Bytes>,
     bodies: Semaphore,
-    readers: Arc<Semaphore>,
+    readers: StreamLimit,
     stop: watch::Sender<bool>,
 }
 
@@ -74,7 +74,7 @@ impl Api {
             hub: Hub::default(),
             backups: SentBackups::default(),
             bodies: Semaphore::new(BODY_BUDGET_KIB),
-            readers: Arc::new(Semaphore::new(MAX_READERS)),
+            readers: StreamLimit::new(MAX_READERS),
             stop: watch::Sender::new(false),
         }
     }
@@ -94,16 +94,18 @@ impl Api {
         self.bodies.acquire_many(kib).await.ok()
     }
 
-    /// Reserves a permit for a client to hold while it streams events or logs.
+    /// Reserves a permit for a client to hold while it reads a stream.
     ///
     /// # Errors
     /// Returns 503 if there are too many readers.
-    pub(crate) fn reserve_reader(&self) -> Result<OwnedSemaphorePermit, ApiError> {
-        let place = Arc::clone(&self.readers).try_acquire_owned();
-        place.map_err(|_| {
+    pub(crate) fn reserve_reader(
+        &self,
+        kind: StreamKind,
+    ) -> Result<OwnedSemaphorePermit, ApiError> {
+        self.readers.try_acquire(kind).ok_or_else(|| {
             ApiError::unavailable(format!(
-                "{MAX_READERS} clients are already reading events or logs; disconnect one and try \
-                 again"
+                "{MAX_READERS} clients are already reading {}; disconnect one and try again",
+                kind.name()
             ))
         })
     }

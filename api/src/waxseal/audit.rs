@@ -20,6 +20,7 @@ use waxseal_cluster::{
 };
 
 use crate::{
+    access::limits::StreamKind,
     http::{
         bounded_stream::{ChunkSender, queue},
         error::{ApiError, Problem},
@@ -249,7 +250,7 @@ async fn export(State(api): State<ApiState>, params: Params) -> Result<Response,
                 .into(),
         );
     }
-    let permit = api.reserve_reader()?;
+    let permit = api.reserve_reader(StreamKind::AuditRecords)?;
     let start = if from == retained.end {
         log.tree().clone()
     } else {

@@ -5,8 +5,9 @@ use std::{future::pending, sync::Arc, time::Duration};
 use http::{HeaderValue, Request, Response, StatusCode, header::CONTENT_TYPE};
 use hyper::{body::Incoming, server::conn::http1, service::service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
-use tokio::{net::TcpListener, sync::Semaphore, task::JoinSet};
+use tokio::{net::TcpListener, task::JoinSet};
 use tokio_util::task::AbortOnDropHandle;
+use waxseal_api::{ConnectionLimit, Origin};
 
 use super::{FindingsCache, page, text_format};
 use crate::{
@@ -14,7 +15,8 @@ use crate::{
     sockets::{SocketError, metrics_address::MetricsAddress, optional},
 };
 
-/// Maximum number of open connections. Additional scrapers wait in the socket's backlog.
+const PLAIN_TEXT: &str = "text/plain; charset=utf-8";
+/// Maximum number of open connections.
 const CONNECTIONS: usize = 32;
 /// Timeout for an idle connection. Scrapers send a request at least once a minute.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(150);
@@ -68,31 +70,38 @@ async fn serve_on(
 }
 
 async fn accept(listener: TcpListener, daemon: Arc<Daemon>) {
-    let slots = Arc::new(Semaphore::new(CONNECTIONS));
+    let limit = ConnectionLimit::new(CONNECTIONS);
     let (mut connections, cache) = (JoinSet::new(), Arc::<FindingsCache>::default());
     loop {
         while connections.try_join_next().is_some() {}
-        let Ok(slot) = Arc::clone(&slots).acquire_owned().await else {
-            return;
-        };
         match listener.accept().await {
-            Ok((stream, _)) => {
+            Ok((stream, address)) => {
+                let slot = limit.admit(Origin::Address(address.ip())).await;
                 let (daemon, cache) = (Arc::clone(&daemon), Arc::clone(&cache));
-                let service = service_fn(move |request: Request<Incoming>| {
-                    let (daemon, uri) = (Arc::clone(&daemon), request.uri().clone());
-                    let cache = Arc::clone(&cache);
-                    async move { Ok::<_, !>(metrics_response(&daemon, &cache, uri.path()).await) }
-                });
-                let connection = http1::Builder::new()
-                    .timer(TokioTimer::new())
-                    .header_read_timeout(IDLE_TIMEOUT)
-                    .max_buf_size(MAX_HEAD_BYTES)
-                    .serve_connection(TokioIo::new(stream), service);
                 connections.spawn(async move {
-                    if let Err(error) = connection.await {
+                    let service = service_fn(|request: Request<Incoming>| {
+                        let (daemon, cache, rejection) = (&daemon, &cache, slot.rejection());
+                        let response = slot.track(async move {
+                            metrics_response(daemon, cache, request.uri().path(), rejection).await
+                        });
+                        async { Ok::<_, !>(response.await) }
+                    });
+                    let (reader, writer) = stream.into_split();
+                    let stream = tokio::io::join(reader, slot.track_writes(writer));
+                    let connection = http1::Builder::new()
+                        .timer(TokioTimer::new())
+                        .header_read_timeout(IDLE_TIMEOUT)
+                        .max_buf_size(MAX_HEAD_BYTES)
+                        .keep_alive(slot.rejection().is_none())
+                        .serve_connection(TokioIo::new(stream), service);
+                    let ended = tokio::select! {
+                        biased;
+                        ended = connection => ended,
+                        () = slot.closed() => Ok(()),
+                    };
+                    if let Err(error) = ended {
                         tracing::debug!(%error, "a metrics connection closed unexpectedly");
                     }
-                    drop(slot);
                 });
             }
             Err(error) => {
@@ -107,16 +116,18 @@ async fn metrics_response(
     daemon: &Arc<Daemon>,
     cache: &FindingsCache,
     path: &str,
+    rejection: Option<String>,
 ) -> Response<String> {
-    let (status, media_type, body) = match path {
-        "/metrics" => (
+    let (status, media_type, body) = match (path, rejection) {
+        (_, Some(text)) => (StatusCode::SERVICE_UNAVAILABLE, PLAIN_TEXT, text + "\n"),
+        ("/metrics", None) => (
             StatusCode::OK,
             text_format::CONTENT_TYPE,
             page(daemon, cache).await,
         ),
         _ => (
             StatusCode::NOT_FOUND,
-            "text/plain; charset=utf-8",
+            PLAIN_TEXT,
             "404 page not found\n".to_owned(),
         ),
     };

@@ -11,6 +11,7 @@ use time::OffsetDateTime;
 
 use form::{EventFormat, JSON_LINES};
 
+use crate::access::limits::StreamKind;
 use crate::http::{
     error::ApiError,
     event_hub::EventFilter,
@@ -100,7 +101,7 @@ async fn events(
         }
         _ => {
             let left = until.map(|until| (until - now).unsigned_abs());
-            let place = api.reserve_reader()?;
+            let place = api.reserve_reader(StreamKind::Events)?;
             let (past, live) = api.hub.subscribe(Arc::new(wanted));
             let live = live.map(move |line| {
                 let _place = &place;

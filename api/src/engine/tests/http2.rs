@@ -22,7 +22,7 @@ use crate::{
 
 const GRPC: &str = "application/grpc";
 
-async fn connect(server: &Running) -> SendRequest<Body> {
+pub(super) async fn connect(server: &Running) -> SendRequest<Body> {
     let (sender, connection) = http2::Builder::new(TokioExecutor::new())
         .initial_stream_window_size(STREAM_WINDOW_BYTES / 4)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
@@ -33,7 +33,7 @@ async fn connect(server: &Running) -> SendRequest<Body> {
     sender
 }
 
-fn request(method: &str, path: &str, media_type: &str, body: Body) -> Request {
+pub(super) fn request(method: &str, path: &str, media_type: &str, body: Body) -> Request {
     let request = Request::builder()
         .method(method)
         .uri(format!("http://d{path}"));

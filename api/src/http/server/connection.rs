@@ -8,8 +8,7 @@ use std::{
     time::Duration,
 };
 
-use axum::response::Response;
-use http::{HeaderValue, Request, StatusCode, header};
+use http::{HeaderValue, Request, Response, StatusCode, header};
 use hyper::{body::Incoming, server::conn::http1, service::service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::{
@@ -25,11 +24,11 @@ use crate::{
     http::{
         respond::Streamed,
         server::{
+            connection_limit::Slot,
             hangup::{self, CurrentResponse, ResponseKind},
             http2,
             listen::VerifiedConnection,
             repoll::repoll,
-            request_body::RequestBody,
             request_line::{EscapedFlag, EscapedLine},
             service::{ApiBackend, EngineService},
         },
@@ -47,8 +46,7 @@ use crate::{
 /// Maximum size of a request head, which is also hyper's read and write buffer size. `docker build`
 /// sends the credentials for all registries in its headers.
 const MAX_HEAD_BYTES: usize = 256 << 10;
-/// Timeout for a request head on an idle connection, the same as Docker Engine's. It keeps silent
-/// clients from using up all connections.
+/// Timeout for a request head on an idle connection, the same as Docker Engine's.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 /// Maximum interval between client certificate expiration checks, since the clock can change.
 const MAX_EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(60);
@@ -77,14 +75,14 @@ impl ConnectionServer {
     }
 
     /// Serves a local client on a Unix socket.
-    pub(crate) async fn serve_unix(self, stream: UnixStream, peer: Peer) {
+    pub(crate) async fn serve_unix(self, stream: UnixStream, peer: Peer, slot: Slot) {
         let gone = pin!(hangup::unix_closed(&stream));
         match stream.into_std().and_then(unix::split) {
             Ok((reader, writer)) => {
                 let socket = Some(writer.socket());
                 let current = CurrentResponse::default();
-                let halves: Halves = (Box::new(reader), Box::new(writer));
-                let served = pin!(self.serve(halves, socket, peer, gone, current));
+                let halves: Halves = (Box::new(reader), Box::new(slot.track_writes(writer)));
+                let served = pin!(self.serve(halves, socket, peer, &slot, gone, current));
                 repoll(served).await;
             }
             Err(error) => warn!(%error, "failed to serve an API connection"),
@@ -92,43 +90,33 @@ impl ConnectionServer {
     }
 
     /// Serves a TLS client for as long as its certificate is valid.
-    pub(crate) async fn serve_verified(self, connection: VerifiedConnection) {
+    pub(crate) async fn serve_verified(self, connection: VerifiedConnection, slot: Slot) {
         let node = Arc::clone(&self.api.node);
         let VerifiedConnection {
             stream,
             peer,
             not_after,
-            slot,
         } = connection;
-        let user_slot = match not_after {
-            Some(_) => None,
-            None => match self.guard.limits.connect(peer.actor()) {
-                None => {
-                    return debug!("closing an API connection because its user is at the limit");
-                }
-                slot => slot,
-            },
-        };
         let current = CurrentResponse::default();
         let gone = pin!(hangup::tcp_closed(stream.get_ref().0, current.clone()));
         let (reader, writer) = tokio::io::split(stream);
-        let halves: Halves = (Box::new(reader), Box::new(writer));
+        let halves: Halves = (Box::new(reader), Box::new(slot.track_writes(writer)));
         tokio::select! {
-            () = self.serve(halves, None, peer, gone, current) => {}
+            () = self.serve(halves, None, peer, &slot, gone, current) => {}
             () = expiry(&*node, not_after) => {
                 debug!("closing an API connection because the client certificate expired");
             }
         }
-        drop((slot, user_slot));
     }
 
-    /// Serves a connection until it closes, `gone` completes, or the client loses access to a
-    /// stream. `socket` is the client's socket if it is a Unix socket.
+    /// Serves a connection until it closes, `gone` completes, it loses its slot, or the client
+    /// loses access to a stream. `socket` is the client's socket if it is a Unix socket.
     async fn serve(
         self,
         halves: Halves,
         socket: Option<Arc<StdUnixStream>>,
         peer: Peer,
+        slot: &Slot,
         gone: Pin<&mut (dyn Future<Output = ()> + Send)>,
         current: CurrentResponse,
     ) {
@@ -136,7 +124,8 @@ impl ConnectionServer {
         let service = self.service(Arc::clone(&peer));
         tokio::select! {
             biased;
-            () = self.serve_requests(halves, socket, service, gone, current) => {}
+            () = self.serve_requests(halves, socket, service, slot, gone, current) => {}
+            () = slot.closed() => {}
             () = peer.lost_access(&self.api) => {
                 debug!("closing an API connection because the client's access changed");
             }
@@ -148,6 +137,7 @@ impl ConnectionServer {
         (reader, writer): Halves,
         socket: Option<Arc<StdUnixStream>>,
         service: EngineService,
+        slot: &Slot,
         mut gone: Pin<&mut (dyn Future<Output = ()> + Send)>,
         current: CurrentResponse,
     ) {
@@ -161,7 +151,7 @@ impl ConnectionServer {
         };
         if is_http2 {
             // Boxed, so that this large future doesn't take up memory in HTTP/1 connections.
-            let served = http2::serve(join(reader, writer), service, self.api.stopped());
+            let served = http2::serve(join(reader, writer), service, slot, self.api.stopped());
             return Box::pin(served).await;
         }
         let after_upgrade = AfterUpgrade::new(socket.clone());
@@ -171,12 +161,14 @@ impl ConnectionServer {
         let respond = |mut request: Request<Incoming>| {
             request.extensions_mut().insert(after_upgrade.clone());
             request.extensions_mut().insert(raw_response.clone());
-            let reply = service.respond(RequestBody::wrap(request));
-            let (current, closes) = (current.clone(), escaped.get());
+            let reply = service.respond_on(slot, request);
+            let (current, closes) = (current.clone(), escaped.get() || slot.rejection().is_some());
             async move {
                 let mut response = reply.await;
                 current.set(response_kind(&response));
-                if closes && response.status() != StatusCode::SWITCHING_PROTOCOLS {
+                if response.status() == StatusCode::SWITCHING_PROTOCOLS {
+                    slot.hand_over();
+                } else if closes {
                     let close = HeaderValue::from_static("close");
                     response.headers_mut().insert(header::CONNECTION, close);
                 }
@@ -204,6 +196,7 @@ impl ConnectionServer {
                 until_raw(&mut connection, &mut raw_responses).await
             }
         };
+        slot.hand_over();
         if let Some(work) = after_upgrade.take() {
             tokio::select! {
                 _ = with_last_bytes(work, gone) => {}
@@ -272,7 +265,7 @@ async fn until_raw(
     }
 }
 
-fn response_kind(response: &Response) -> ResponseKind {
+fn response_kind<B>(response: &Response<B>) -> ResponseKind {
     if response.status() == StatusCode::SWITCHING_PROTOCOLS {
         ResponseKind::Tunnel
     } else if response.extensions().get::<Streamed>().is_some() {
@@ -303,6 +296,7 @@ mod tests {
         Router,
         body::Body,
         extract::{Extension, Request},
+        response::Response,
         routing::post,
     };
     use bytes::Bytes;
@@ -310,6 +304,7 @@ mod tests {
 
     use super::*;
     use crate::{
+        ConnectionLimit, Origin,
         http::{state::Api, swarm_api::SwarmApi},
         testing::FakeCluster,
     };
@@ -346,7 +341,8 @@ mod tests {
                 }),
             };
             let stop = Arc::clone(&server.api);
-            let served = tokio::spawn(server.serve_unix(near, Peer::unix(None, None)));
+            let slot = ConnectionLimit::new(1).admit(Origin::Unknown).await;
+            let served = tokio::spawn(server.serve_unix(near, Peer::unix(None, None), slot));
             let head =
                 "POST /echo HTTP/1.1\r\nHost: x\r\nConnection: Upgrade\r\nUpgrade: tcp\r\n\r\n";
             far.write_all(head.as_bytes()).await.unwrap();

@@ -12,7 +12,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite};
 use tracing::debug;
 
 use crate::http::{
-    server::{request_body::RequestBody, service::EngineService},
+    server::{connection_limit::Slot, service::EngineService},
     socket::{CONNECTION_WINDOW_BYTES, STREAM_WINDOW_BYTES},
 };
 
@@ -44,11 +44,12 @@ pub(crate) async fn detect<R: AsyncRead + Unpin>(mut reader: R) -> (bool, impl A
 pub(crate) async fn serve(
     stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
     service: EngineService,
+    slot: &Slot,
     stopped: impl Future<Output = ()>,
 ) {
     let respond = move |mut request: Request<Incoming>| {
         move_authority_to_host(&mut request);
-        let response = service.respond(RequestBody::wrap(request));
+        let response = service.respond_on(slot, request);
         async move { Ok::<_, !>(response.await) }
     };
     let connection = http2::Builder::new(TokioExecutor::new())

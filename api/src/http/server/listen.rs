@@ -20,6 +20,7 @@ use tracing::{debug, warn};
 use waxseal_ca::foreign_certificate::{ForeignCertificate, subject_and_serial};
 use waxseal_cluster::objects::SocketCredential;
 
+use super::connection_limit::{ConnectionLimit, Origin, Slot};
 use crate::access::peer::Peer;
 
 /// Maximum concurrent TLS handshakes per listener. Verified connections have a separate limit, so
@@ -101,10 +102,10 @@ impl Drop for SourcePermit {
     }
 }
 
-/// An accepted connection, with its permit.
+/// An accepted connection.
 pub(crate) enum Accepted {
     /// Ready to be served.
-    Unix(UnixStream, Peer, OwnedSemaphorePermit),
+    Unix(UnixStream, Peer, Origin),
     /// The client has not been verified yet.
     Tls(Handshake),
 }
@@ -124,7 +125,6 @@ pub(crate) struct VerifiedConnection {
     /// When an administrator's certificate expires and the connection is closed. `None` for a user,
     /// whose certificate is checked with every request.
     pub(crate) not_after: Option<OffsetDateTime>,
-    pub(crate) slot: OwnedSemaphorePermit,
 }
 
 impl Listener {
@@ -167,25 +167,25 @@ impl Listener {
         })
     }
 
-    /// Waits for a free permit, then for the next connection.
-    pub(crate) async fn accept(&self, slots: &Arc<Semaphore>) -> io::Result<Accepted> {
-        let permit_of = async |semaphore: &Arc<Semaphore>| {
-            let permit = Arc::clone(semaphore).acquire_owned().await;
-            permit.map_err(io::Error::other)
-        };
+    /// Waits for the next connection.
+    pub(crate) async fn accept(&self) -> io::Result<Accepted> {
         match self {
             Listener::Unix(listener) | Listener::Restricted(listener, _) => {
-                let slot = permit_of(slots).await?;
                 let (stream, _) = listener.accept().await?;
-                let uid = stream.peer_cred().ok().map(|peer| peer.uid());
+                let client = stream.peer_cred().ok();
+                let (uid, pid) = (client.map(|it| it.uid()), client.and_then(|it| it.pid()));
+                // The ID is 0 for a process outside the daemon's PID namespace.
+                let pid = pid.filter(|pid| *pid != 0);
+                let origin = pid.map_or(Origin::Unknown, Origin::Process);
                 let credential = match self {
                     Listener::Restricted(_, credential) => Some(credential.clone()),
                     _ => None,
                 };
-                Ok(Accepted::Unix(stream, Peer::unix(uid, credential), slot))
+                Ok(Accepted::Unix(stream, Peer::unix(uid, credential), origin))
             }
             Listener::Tls(tls) => {
-                let permit = permit_of(&tls.handshakes).await?;
+                let permit = Arc::clone(&tls.handshakes).acquire_owned().await;
+                let permit = permit.map_err(io::Error::other)?;
                 let (stream, source, config) = loop {
                     let (stream, address) = tls.listener.wait().await.accept().await?;
                     let config = match &tls.clients {
@@ -209,16 +209,18 @@ impl Listener {
 }
 
 impl Handshake {
-    /// Finishes the handshake and acquires a permit from `slots`. Returns `None` if the client is
-    /// rejected or too slow.
-    pub(crate) async fn finish(self, slots: Arc<Semaphore>) -> Option<VerifiedConnection> {
+    /// Finishes the handshake. Returns `None` if the client is rejected or too slow. Only a verified
+    /// client counts toward `limit`, or can make another connection close.
+    pub(crate) async fn finish(
+        self,
+        limit: &ConnectionLimit,
+    ) -> Option<(VerifiedConnection, Slot)> {
         let address = self.stream.peer_addr().ok();
         if let Err(error) = self.stream.set_nodelay(true) {
             debug!(%error, "failed to set TCP_NODELAY on an API connection");
         }
         let handshake =
             tokio::time::timeout(HANDSHAKE_TIMEOUT, self.acceptor.accept(self.stream)).await;
-        drop(self.permits);
         let stream = match handshake {
             Ok(Ok(stream)) => stream,
             // This kind means a TLS error. A health check that only connects causes another one.
@@ -239,24 +241,34 @@ impl Handshake {
         // The configuration requires a certificate. Never serve a client without one.
         let certificate = certificates.and_then(|chain| chain.first())?;
         let address = address.map(|address| address.ip());
-        let (peer, not_after) = if self.is_user {
+        let (peer, not_after, origin) = if self.is_user {
             let (user_id, serial) = subject_and_serial(certificate)?;
+            let origin = Origin::User(user_id.clone());
             (
                 Peer::user(user_id, serial.as_bytes().to_vec(), address),
                 None,
+                origin,
             )
         } else {
             let digest = *Sha256::digest(certificate).first_chunk()?;
             let not_after = ForeignCertificate::read(certificate)?.not_after;
-            (Peer::admin_certificate(digest, address), Some(not_after))
+            let origin = address.map_or(Origin::Unknown, Origin::Address);
+            (
+                Peer::admin_certificate(digest, address),
+                Some(not_after),
+                origin,
+            )
         };
-        let slot = slots.acquire_owned().await.ok()?;
-        Some(VerifiedConnection {
-            stream,
-            peer,
-            not_after,
+        let slot = limit.admit(origin).await;
+        drop(self.permits);
+        Some((
+            VerifiedConnection {
+                stream,
+                peer,
+                not_after,
+            },
             slot,
-        })
+        ))
     }
 }
 

@@ -1,6 +1,7 @@
 //! The server: accept loop, version prefix, headers, limits.
 
 mod connection;
+pub(crate) mod connection_limit;
 mod hangup;
 mod http2;
 pub(crate) mod listen;
@@ -13,12 +14,17 @@ pub(crate) mod service;
 use std::{future::Future, path::PathBuf, pin::pin, sync::Arc, time::Duration};
 
 use futures::future::BoxFuture;
-use tokio::{sync::Semaphore, task::JoinSet};
+use rustix::{
+    io::Errno,
+    process::{Resource, getrlimit},
+};
+use tokio::task::JoinSet;
 use tracing::{debug, warn};
 
 pub use self::service::EngineService;
 use self::{
     connection::ConnectionServer,
+    connection_limit::ConnectionLimit,
     listen::{Accepted, Listener},
     service::ApiBackend,
 };
@@ -40,10 +46,13 @@ use crate::{
     },
 };
 
-/// Maximum concurrent connections. Additional ones wait in the socket's backlog.
+/// Maximum concurrent connections per listener. Each listener has its own limit, so that its clients
+/// can't lock out the others.
 const MAX_CONNECTIONS: usize = 2048;
 /// The same limit for each restricted socket and for the user API.
 const MAX_RESTRICTED_CONNECTIONS: usize = 1024;
+/// A connection that is forwarded to the engine needs this many file descriptors.
+const FILES_PER_CONNECTION: u64 = 4;
 /// Grace period for in-flight requests at shutdown.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Retry delay after accepting a connection fails, such as when out of file descriptors.
@@ -55,6 +64,8 @@ pub struct Server {
     pub(crate) guard: Arc<Guard>,
     backend: Arc<ApiBackend>,
     whole: Option<Arc<CombinedApi>>,
+    /// The number of connections that all listeners together have file descriptors for.
+    pub(crate) max_connections: usize,
 }
 
 impl Server {
@@ -75,6 +86,7 @@ impl Server {
                 combined: None,
             }),
             whole: None,
+            max_connections: affordable_connections(getrlimit(Resource::Nofile).current),
         }
     }
 
@@ -137,20 +149,23 @@ impl Server {
     }
 
     async fn accept_and_drain(&self, listeners: Vec<Listener>) {
-        let slots = Arc::new(Semaphore::new(MAX_CONNECTIONS));
+        let wanted = |listener: &Listener| {
+            if listener.is_for_administrators() {
+                MAX_CONNECTIONS
+            } else {
+                MAX_RESTRICTED_CONNECTIONS
+            }
+        };
+        let total = listeners.iter().map(wanted).sum();
+        let affordable = self.max_connections.min(total);
         // Use separate tasks. The caller may be on the main thread, which every change and every
         // new connection would otherwise have to wake.
         let following = JoinSet::from_iter([self.follow_changes()]);
         let accepting: JoinSet<_> = listeners
             .into_iter()
             .map(|listener| {
-                // Restricted clients can't use up the connections that administrators need.
-                let slots = if listener.is_for_administrators() {
-                    Arc::clone(&slots)
-                } else {
-                    Arc::new(Semaphore::new(MAX_RESTRICTED_CONNECTIONS))
-                };
-                accept(self.connection_server(), listener, slots)
+                let limit = ConnectionLimit::new((wanted(&listener) * affordable).div_ceil(total));
+                accept(self.connection_server(), listener, Arc::new(limit))
             })
             .collect();
         let (connections, _, (), ()) = tokio::join!(
@@ -178,11 +193,17 @@ impl Server {
     }
 }
 
+/// Leaves a quarter of the file descriptors for the Raft log, the nodes, and the tasks.
+fn affordable_connections(open_files: Option<u64>) -> usize {
+    let connections = open_files.map(|files| (files - files / 4) / FILES_PER_CONNECTION);
+    connections.map_or(usize::MAX, |count| count.try_into().unwrap_or(usize::MAX))
+}
+
 /// Accepts connections until the server stops, and returns those still open.
 async fn accept(
     server: ConnectionServer,
     listener: Listener,
-    slots: Arc<Semaphore>,
+    limit: Arc<ConnectionLimit>,
 ) -> JoinSet<()> {
     let mut connections = JoinSet::new();
     let mut stopped = pin!(server.api.stopped());
@@ -191,27 +212,29 @@ async fn accept(
         let accepted = tokio::select! {
             biased;
             () = &mut stopped => return connections,
-            accepted = listener.accept(&slots) => accepted,
+            accepted = listener.accept() => accepted,
         };
         match accepted {
-            Ok(Accepted::Unix(stream, peer, slot)) => {
-                let server = server.clone();
-                connections.spawn(async move {
-                    server.serve_unix(stream, peer).await;
-                    drop(slot);
-                });
+            Ok(Accepted::Unix(stream, peer, origin)) => {
+                let slot = limit.admit(origin).await;
+                connections.spawn(server.clone().serve_unix(stream, peer, slot));
             }
             Ok(Accepted::Tls(handshake)) => {
-                let server = server.clone();
-                let slots = Arc::clone(&slots);
+                let (server, limit) = (server.clone(), Arc::clone(&limit));
                 connections.spawn(async move {
-                    if let Some(connection) = handshake.finish(slots).await {
-                        server.serve_verified(connection).await;
+                    if let Some((connection, slot)) = handshake.finish(&limit).await {
+                        server.serve_verified(connection, slot).await;
                     }
                 });
             }
             Err(error) => {
                 warn!(%error, "failed to accept an API connection");
+                if matches!(
+                    Errno::from_io_error(&error),
+                    Some(Errno::MFILE | Errno::NFILE)
+                ) {
+                    limit.close_idle();
+                }
                 tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
             }
         }

@@ -2,15 +2,23 @@
 
 use std::{future::Future, sync::Arc};
 
-use axum::{body::Body, response::Response};
+use axum::{
+    body::Body,
+    response::{IntoResponse, Response},
+};
 use futures::future::Either;
 use http::Request;
+use hyper::body::Incoming;
 
-use super::path;
+use super::{
+    connection_limit::{Slot, TrackedBody},
+    path,
+    request_body::RequestBody,
+};
 use crate::{
     access::{Guard, peer::Peer},
     engine::CombinedRouter,
-    http::swarm_api::SwarmApi,
+    http::{error::ApiError, swarm_api::SwarmApi},
 };
 
 /// The API as a service for one client; cheap to clone.
@@ -60,6 +68,22 @@ impl EngineService {
         B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
     {
         self.clone().respond_with_body(request.map(Body::new))
+    }
+
+    /// Handles a request that arrived on the connection with this slot.
+    pub(super) fn respond_on(
+        &self,
+        slot: &Slot,
+        request: Request<Incoming>,
+    ) -> impl Future<Output = Response<TrackedBody<Body>>> + Send + use<> {
+        let request = RequestBody::wrap(request);
+        slot.track(match slot.rejection().map(ApiError::unavailable) {
+            None => Either::Left(self.respond(request)),
+            Some(error) if request.uri().path().starts_with("/waxseal/") => {
+                Either::Right(std::future::ready(error.into_problem()))
+            }
+            Some(error) => Either::Right(std::future::ready(error.into_response())),
+        })
     }
 
     async fn respond_with_body(self, mut request: Request<Body>) -> Response {

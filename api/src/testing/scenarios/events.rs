@@ -137,15 +137,15 @@ async fn the_number_of_event_readers_is_limited() {
     assert!(
         refused
             .message()
-            .starts_with("256 clients are already reading events or logs")
+            .starts_with("256 clients are already reading events;")
     );
-    // Log readers count toward the same limit.
+    // Log readers have their own limit.
     let body = json!({
         "Name": "s", "TaskTemplate": {"ContainerSpec": {"Image": "bb:1"}, "Networks": [{"Target": "host"}]},
     });
     assert_eq!(client.post("/services/create", &body).await.status, 201);
     let logs = client.get("/services/s/logs?stdout=1").await;
-    assert_eq!(logs.status, 503, "{}", logs.text);
+    assert_eq!(logs.status, 200, "{}", logs.text);
     readers.pop();
     assert_eq!(
         client.open("GET", "/events", Body::empty()).await.status(),
