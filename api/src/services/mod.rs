@@ -203,6 +203,7 @@ async fn create(
             state.check_identity_labels(&spec, None)?;
             state.check_variable_labels(&scope, &spec, None)?;
             files::check_files(state, &spec, None)?;
+            state.check_task_size(&spec)?;
             let warnings = warnings::warnings(state, "", &spec, now);
             Ok::<_, ApiError>((spec, warnings))
         })
@@ -412,6 +413,7 @@ fn plan_update(
         Change::Rollback => {
             update.rollback = true;
             let previous = service.previous_spec.as_ref();
+            previous.map_or(Ok(()), |spec| state.check_task_size(spec))?;
             let warnings = previous.map_or_else(Vec::new, warnings);
             Ok((update, warnings))
         }
@@ -428,6 +430,7 @@ fn plan_update(
             state.check_variable_labels(scope, &spec, service.spec.as_ref())?;
             files::check_files(state, &spec, service.spec.as_ref())?;
             let dropped = auth.apply(state, &service, &mut spec)?;
+            state.check_task_size(&spec)?;
             let mut warnings = warnings(&spec);
             warnings.extend(ambiguity.into_iter().chain(dropped));
             update.spec = Some(*spec);

@@ -14,7 +14,7 @@ use crate::{
 /// plan always fits in one command and must be applied as one, so that related changes take effect
 /// together.
 pub const MAX_CHANGES: usize = 1_000;
-/// Maximum size of a task in bytes. Validation rejects service specs that exceed it.
+/// Maximum size of a task in bytes. [`crate::State::check_task_size`] rejects larger specs.
 pub const MAX_TASK_BYTES: usize = 1024 * 1024;
 
 /// Size limit in bytes for a plan's new tasks and assigned generic resources. The last item added

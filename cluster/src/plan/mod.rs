@@ -35,6 +35,7 @@ mod rotation;
 mod scheduler;
 mod shortfall;
 mod task;
+mod task_size;
 #[cfg(test)]
 mod testing;
 mod times;

@@ -38,7 +38,8 @@ pub(super) fn check(inputs: &Inputs, state: &State, findings: &mut Vec<Finding>)
     for service in services.filter(|service| inputs.scope().sees::<Service>(state, service)) {
         let name = service_name(service);
         let missing = match shortfall(state, service, inputs.now) {
-            Some(shortfall) => Some(missing_tasks(inputs, state, service, shortfall)),
+            Some(shortfall) => oversized(state, service)
+                .or_else(|| Some(missing_tasks(inputs, state, service, shortfall))),
             None => {
                 without_nodes(inputs, state, service).or_else(|| stalled(inputs, state, service))
             }
@@ -80,6 +81,17 @@ fn missing_variables(state: &State, service: &Service) -> Option<Finding> {
             )),
         }
     })
+}
+
+/// Finds a service that Docker or an earlier release accepted, although its tasks are too large.
+fn oversized(state: &State, service: &Service) -> Option<Finding> {
+    let refusal = state.check_task_size(service.spec()).err()?;
+    let text = format!(
+        "service {} can't get new tasks: {refusal}",
+        service_name(service)
+    );
+    let found = finding(Code::ServiceBelowReplicas, text);
+    Some(found.fix("update the service with a smaller spec, or remove it"))
 }
 
 fn stalled(inputs: &Inputs, state: &State, service: &Service) -> Option<Finding> {

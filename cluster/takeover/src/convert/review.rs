@@ -158,7 +158,9 @@ fn check_service(state: &State, service: &Service, findings: &mut Findings) {
             shell_word(name)
         );
         findings.block("host-image", &label, problem, &fix);
-    } else if let Err(refusal) = validate_service_spec(spec) {
+    } else if let Err(refusal) =
+        validate_service_spec(spec).and_then(|()| state.check_task_size(spec))
+    {
         let problem = format!("Waxseal will reject updates that keep this setting: {refusal}");
         let fix = "change the setting in the service's next update";
         findings.notice("service-spec", &label, &problem, fix);
