@@ -83,7 +83,7 @@ reads! {
     tasks() -> Vec<docker::TaskSummary> = "/tasks";
     secrets() -> Vec<docker::PayloadSummary> = "/secrets";
     secret(id) -> docker::PayloadSummary = "/secrets/{id}";
-    configs() -> Vec<docker::PayloadSummary> = "/configs";
+    configs() -> Vec<docker::PayloadSummary> = "/configs?omitData=true";
 
     status() -> status::NodeStatus = "/waxseal/v1/status";
     findings() -> findings::Diagnosis = "/waxseal/v1/findings";

@@ -58,11 +58,16 @@ const READ_HEADERS: [HeaderName; 3] = [
     HeaderName::from_static("x-registry-auth"),
 ];
 
+/// Returns true if a role sees only some fields of the responses that need this permission.
+pub(crate) fn is_reduced(role: Role, permission: Permission) -> bool {
+    fields::visible(role, permission).is_some()
+}
+
 /// Decides which requests reach the routes.
 pub(crate) struct Guard {
     api: ApiState,
     policy: Policy,
-    pub(crate) limits: Limits,
+    limits: Limits,
     pub(crate) notes: Notes,
 }
 

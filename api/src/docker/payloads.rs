@@ -19,6 +19,7 @@ use waxseal_cluster::{
 use waxseal_secrets::Kind;
 
 use crate::{
+    access::is_reduced,
     http::{
         error::ApiError,
         extract::{Caller, Granted, Id, Json, Params, Visible},
@@ -77,8 +78,8 @@ pub(crate) fn routes() -> Routes {
         .get(
             "/configs",
             Permission::ReadPayloads,
-            doc("List configs")
-                .query(&["filters"])
+            doc("List configs; with `omitData=true`, their data is left out")
+                .query(&["filters", "omitData"])
                 .lists::<PayloadJson>(),
             list::<Config>,
         )
@@ -246,10 +247,13 @@ async fn config_spec(
 
 async fn list<P: Payload>(
     State(api): State<ApiState>,
-    Visible(scope): Visible,
+    Granted(Grant { role, scope, .. }): Granted,
     params: Params,
 ) -> Result<Response, ApiError> {
     let filters = params.filters(P::FILTERS)?;
+    let omits_data = params.flag("omitData")?;
+    // The guard would read the entire response into memory, only to replace the data with `null`.
+    let hides_data = is_reduced(role, Permission::ReadPayloads);
     let payloads = api
         .read(move |state| {
             let shown = P::all(state).filter(|payload| {
@@ -260,7 +264,12 @@ async fn list<P: Payload>(
             shown.cloned().collect::<Vec<_>>()
         })
         .await?;
-    respond::list(payloads.iter().map(|payload| payload.view().json()))
+    respond::large_list(payloads, move |payload, out| {
+        let mut view = payload.view();
+        view.data = view.data.filter(|_| !omits_data);
+        view.data = view.data.map(|data| if hides_data { &[] } else { data });
+        serde_json::to_writer(out, &view.json())
+    })
 }
 
 fn passes(payload: &PayloadView<'_>, filters: &Filters) -> bool {

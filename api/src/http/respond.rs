@@ -10,6 +10,8 @@ use crate::http::{APPLICATION_JSON, error::ApiError};
 
 /// Initial buffer size. Most objects fit after it grows once or twice.
 const INITIAL_BUFFER_BYTES: usize = 512;
+/// Size at which a part of a large list is sent. Smaller parts would need more writes.
+const LIST_CHUNK_BYTES: usize = 256 << 10;
 
 /// Responds with `value` as JSON followed by a newline, as Docker Engine does.
 pub(crate) fn json<T: Serialize>(status: StatusCode, value: &T) -> Result<Response, ApiError> {
@@ -24,21 +26,63 @@ pub(crate) fn list<T: Serialize>(
     rendered(StatusCode::OK, |serializer| serializer.collect_seq(values))
 }
 
+/// Like [`list`], but serializes each value only when the client is ready for it, so a long list
+/// never exists as text. `write` appends one value to the buffer.
+pub(crate) fn large_list<T: Send + 'static>(
+    values: Vec<T>,
+    write: impl Fn(&T, &mut Vec<u8>) -> serde_json::Result<()> + Send + 'static,
+) -> Result<Response, ApiError> {
+    let (mut values, mut is_done) = (values.into_iter().enumerate(), false);
+    let mut next_chunk = move |mut chunk: Vec<u8>| {
+        if is_done {
+            return Ok(None);
+        }
+        while chunk.len() < LIST_CHUNK_BYTES {
+            let Some((index, value)) = values.next() else {
+                chunk.extend(b"]\n");
+                is_done = true;
+                break;
+            };
+            chunk.extend((index > 0).then_some(b','));
+            write(&value, &mut chunk)?;
+        }
+        Ok::<_, serde_json::Error>(Some(chunk))
+    };
+    let first = next_chunk(b"[".to_vec()).map_err(serialization_error)?;
+    let first = first.unwrap_or_default();
+    // A short list gets a `Content-Length`.
+    let body = match next_chunk(Vec::new()).map_err(serialization_error)? {
+        None => Body::from(first),
+        Some(second) => {
+            let rest = std::iter::from_fn(move || next_chunk(Vec::new()).transpose());
+            let chunks = [Ok(first), Ok(second)].into_iter().chain(rest);
+            Body::from_stream(futures::stream::iter(chunks))
+        }
+    };
+    Ok(json_response(StatusCode::OK, body))
+}
+
 fn rendered(
     status: StatusCode,
     write: impl FnOnce(&mut serde_json::Serializer<&mut Vec<u8>>) -> serde_json::Result<()>,
 ) -> Result<Response, ApiError> {
     let mut body = Vec::with_capacity(INITIAL_BUFFER_BYTES);
-    write(&mut serde_json::Serializer::new(&mut body)).map_err(|error| {
-        ApiError::internal(format!("failed to serialize the response: {error}"))
-    })?;
+    write(&mut serde_json::Serializer::new(&mut body)).map_err(serialization_error)?;
     body.push(b'\n');
-    let mut response = Response::new(Body::from(body));
+    Ok(json_response(status, Body::from(body)))
+}
+
+fn serialization_error(error: serde_json::Error) -> ApiError {
+    ApiError::internal(format!("failed to serialize the response: {error}"))
+}
+
+fn json_response(status: StatusCode, body: Body) -> Response {
+    let mut response = Response::new(body);
     *response.status_mut() = status;
     response
         .headers_mut()
         .insert(CONTENT_TYPE, APPLICATION_JSON);
-    Ok(response)
+    response
 }
 
 pub(crate) fn ok<T: Serialize>(value: &T) -> Result<Response, ApiError> {

@@ -20,7 +20,7 @@ pub(crate) struct PayloadView<'a> {
     meta: &'a objects::Meta,
     history: Option<&'a objects::VersionHistory>,
     /// `None` for a secret, whose data is never shown again.
-    data: Option<&'a [u8]>,
+    pub(crate) data: Option<&'a [u8]>,
     origin: Option<&'a objects::SecretOrigin>,
     templating: Option<&'a objects::Driver>,
 }

@@ -6,6 +6,9 @@ pub(crate) struct Kind {
     /// "secret" or "config".
     pub(crate) noun: &'static str,
     pub(crate) route: &'static str,
+    /// The start of a request for a list without data, to which filters can be appended. Docker and
+    /// older daemons ignore the parameter.
+    pub(crate) list: &'static str,
     /// Maximum payload size, the same as in Docker Engine.
     pub(crate) max_bytes: usize,
 }
@@ -14,6 +17,7 @@ pub(crate) struct Kind {
 pub(crate) const SECRET: Kind = Kind {
     noun: "secret",
     route: "/secrets",
+    list: "/secrets?",
     max_bytes: 511_999,
 };
 
@@ -21,5 +25,6 @@ pub(crate) const SECRET: Kind = Kind {
 pub(crate) const CONFIG: Kind = Kind {
     noun: "config",
     route: "/configs",
+    list: "/configs?omitData=true&",
     max_bytes: 1_023_999,
 };

@@ -359,7 +359,7 @@ async fn list(client: &Client, kind: Kind, args: ListArgs) -> Result<(), Failure
     if let Some(time) = args.unused_for {
         return list_unused(client, kind, args.shown, time).await;
     }
-    let path = format!("{}?{}", kind.route, filter_query(&args.filters)?);
+    let path = format!("{}{}", kind.list, filter_query(&args.filters)?);
     let mut raw = output::by_name(client.get(&path).await?, "/Spec/Name");
     let details = Details::read(client, kind).await;
     details.attach(raw.as_array_mut().into_iter().flatten());

@@ -110,7 +110,7 @@ pub(super) async fn resolve<T>(
         .iter()
         .map(|reference| reference.source.as_str())
         .collect();
-    let path = format!("{}?{}", kind.route, filters(&[("name", &names)]));
+    let path = format!("{}{}", kind.list, filters(&[("name", &names)]));
     // The filter matches name prefixes, so look for an exact match.
     let found: Vec<PayloadSummary> = client.get(&path).await?;
     let mut resolved = Vec::new();
