@@ -22,6 +22,7 @@ mod state;
 pub mod access;
 pub mod audit;
 pub mod backup;
+pub mod data_limit;
 pub mod events;
 pub mod identity;
 pub mod networks;
@@ -89,6 +90,7 @@ pub use state::{
         cipher::{PayloadCipher, PlainCipher},
         wiped::Wiped,
     },
+    usage::memory_limit_plugin,
 };
 pub use trust::{
     change_policy::RotationOptions,

@@ -10,6 +10,7 @@ mod catalog;
 mod certificates;
 mod cluster;
 mod containers;
+mod data_limit;
 mod expirations;
 mod gather;
 mod identities;
@@ -118,6 +119,7 @@ pub(crate) fn diagnose(inputs: &Inputs, state: Option<&State>) -> Findings {
         identities::check(inputs, state, &mut all);
         expirations::check(inputs, state, &mut all);
         all.extend(audit::short_history(inputs, state));
+        all.extend(data_limit::check(state));
         if inputs.request.production {
             production::check(inputs, state, &mut all);
         }

@@ -8,6 +8,7 @@ pub(crate) mod event_hub;
 pub(crate) mod extract;
 pub(crate) mod filters;
 pub(crate) mod openapi;
+pub(crate) mod pending_data;
 pub(crate) mod respond;
 pub(crate) mod routes;
 

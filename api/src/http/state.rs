@@ -22,6 +22,7 @@ use crate::{
         commit,
         error::{ApiError, Code, found, found_visible},
         event_hub::Hub,
+        pending_data::PendingData,
         sent_backups::SentBackups,
     },
 };
@@ -59,6 +60,7 @@ pub(crate) struct Api {
     /// The OpenAPI document, which is built on first use because few clients need it.
     pub(crate) openapi: LazyLock<Bytes>,
     bodies: Semaphore,
+    pending_data: PendingData,
     readers: StreamLimit,
     stop: watch::Sender<bool>,
 }
@@ -74,6 +76,7 @@ impl Api {
             hub: Hub::default(),
             backups: SentBackups::default(),
             bodies: Semaphore::new(BODY_BUDGET_KIB),
+            pending_data: PendingData::default(),
             readers: StreamLimit::new(MAX_READERS),
             stop: watch::Sender::new(false),
         }
@@ -197,6 +200,7 @@ impl Api {
         if limits::is_metered() {
             extra = self.store.read(|state| state.extra_records(&op)).await?;
         }
+        let _space = self.pending_data.reserve(&*self.store, &op).await?;
         let applied = self.store.propose(actor, op).await?;
         limits::charge_records(extra);
         Ok(applied)

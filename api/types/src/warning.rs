@@ -107,6 +107,8 @@ pub enum WarningCode {
     AuditLogIncomplete,
     /// The audit log has reached its size limit, so new records are pushing out recent history.
     AuditLogShort,
+    /// The data in secrets and configs has reached more than half of its limit.
+    DataLimitNear,
     /// A demoted node is still a manager, because the remaining managers aren't ready.
     DemotionWaiting,
     /// A configured method for unattended unlock isn't working.
@@ -368,6 +370,7 @@ mod tests {
         (WarningCode::SubnetOverlap, "subnet_overlap"),
         (WarningCode::AuditLogIncomplete, "audit_log_incomplete"),
         (WarningCode::AuditLogShort, "audit_log_short"),
+        (WarningCode::DataLimitNear, "data_limit_near"),
         (WarningCode::DemotionWaiting, "demotion_waiting"),
         (WarningCode::UnlockMethodFailing, "unlock_method_failing"),
         (WarningCode::UnlockSharesInvalid, "unlock_shares_invalid"),

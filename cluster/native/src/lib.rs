@@ -31,6 +31,7 @@ mod shims;
 mod types;
 mod ulimit;
 
+pub use cgroup::memory::memory_limit;
 pub use check::{check_spec, signal::signal_number};
 pub use error::LaunchError;
 pub use executor::NativeExecutor;

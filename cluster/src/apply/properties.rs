@@ -250,6 +250,7 @@ fn restored(state: &State) -> State {
 
 /// Checks that all references resolve, and that the indices match a restored copy of the state.
 fn check_invariants(state: &State) -> Result<(), TestCaseError> {
+    prop_assert_eq!(state.data_bytes(), state.counted_data_bytes());
     let mut used: BTreeSet<&str> = BTreeSet::new();
     for service in state.services() {
         if let Some(spec) = &service.spec {

@@ -384,6 +384,7 @@ impl World {
     }
 
     fn stored_values(&self) -> BTreeSet<Vec<u8>> {
+        assert_eq!(self.state.data_bytes(), self.state.counted_data_bytes());
         let snapshot = self.state.snapshot();
         let current = snapshot
             .secrets

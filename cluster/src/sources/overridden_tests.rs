@@ -473,7 +473,7 @@ fn each_value_expires_separately() {
         };
         other.rotate_and_remove(&mut state, "second");
         let until = state.retained_values().next().unwrap().until;
-        let newer = state.sources.retained.values_mut().next_back().unwrap();
+        let newer = state.sources.retained.edit(..).next_back().unwrap();
         newer.removed_at.seconds = until - RETENTION_SECS + 1;
         let mut expire = |time| state.apply(command(time, file.purge(true))).map(drop);
         assert_eq!(expire(until - 1), Err(Refusal::Stale));

@@ -24,6 +24,7 @@ pub(crate) mod payload;
 pub(crate) mod secrecy;
 pub(crate) mod sources;
 pub(crate) mod store;
+pub(crate) mod usage;
 pub(crate) mod versions;
 
 use std::{
@@ -54,6 +55,7 @@ use crate::{
         payload::StoredSecret,
         secrecy::cipher::PayloadCipher,
         sources::{OriginIndex, Retained, SourceTables},
+        usage::Usage,
         versions::EarlierVersions,
     },
 };
@@ -71,6 +73,7 @@ pub struct State {
     pub(crate) secrets: BTreeSet<StoredSecret>,
     pub(crate) configs: BTreeMap<String, Arc<Config>>,
     pub(crate) earlier_versions: EarlierVersions,
+    pub(crate) usage: Usage,
     pub(crate) lifetimes: LifetimeCache,
     /// The secrets and configs that have a version history.
     pub(crate) versioned: BTreeSet<(Kind, String)>,
@@ -119,6 +122,7 @@ impl State {
             secrets: BTreeSet::new(),
             configs: BTreeMap::new(),
             earlier_versions: EarlierVersions::default(),
+            usage: Usage::default(),
             lifetimes: LifetimeCache::default(),
             versioned: BTreeSet::new(),
             services: BTreeMap::new(),

@@ -18,7 +18,7 @@ use crate::{
         SecretKeys, SecretOrigin, SecretSource, StateSnapshot, UsePolicy, VaultSource,
         VersionHistory,
     },
-    state::{State, history::kind_of, versions::SealedData},
+    state::{State, history::kind_of, usage::RetainedValues, versions::SealedData},
 };
 
 #[derive(Clone, Default)]
@@ -27,7 +27,7 @@ pub(crate) struct SourceTables {
     pub(crate) keys: Option<Arc<SecretKeys>>,
     /// Retained values by lowercase name and [`Retained::removed_in`]. A name has at most one
     /// generated value or certificate, but overridden values never displace each other.
-    pub(crate) retained: BTreeMap<(String, u64), Retained>,
+    pub(crate) retained: RetainedValues,
     /// Ordered by their last change.
     pub(crate) orders: Vec<CertificateOrder>,
 }
@@ -143,7 +143,7 @@ impl SourceTables {
                 kind: kind_of(value.is_config),
                 is_template: value.is_template,
             };
-            self.retained.insert(retained.key(), retained);
+            self.retained.insert(retained);
         }
     }
 }

@@ -31,6 +31,7 @@ impl State {
 
     pub(crate) fn set_node(&mut self, id: &str, new: Option<Node>) -> Change {
         let (old, new) = replace(&mut self.nodes, id, new);
+        self.usage.set_node(id, new.as_deref());
         let hostname = |node: &Option<Arc<Node>>| {
             node.as_deref()
                 .map_or(String::new(), |node| names::hostname(node).to_owned())
@@ -73,6 +74,8 @@ impl State {
             (None, Some(old)) => old.data.clone(),
             _ => SealedData::new(&*self.cipher, payload.unwrap_or_default()),
         };
+        let old_bytes = old.as_ref().map_or(0, |old| old.data.bytes);
+        self.usage.shift_data(old_bytes, data.bytes);
         let (old, object) = (old.map(|stored| stored.object), Arc::new(new));
         let new = Some(Arc::clone(&object));
         self.secret_names.shift(&old, &new, names::secret_name);
@@ -87,7 +90,10 @@ impl State {
     }
 
     pub(crate) fn remove_secret_object(&mut self, id: &str) -> Change {
-        let old = self.secrets.take(id).map(|stored| stored.object);
+        let old = self.secrets.take(id).map(|stored| {
+            self.usage.shift_data(stored.data.bytes, 0);
+            stored.object
+        });
         self.secret_names.shift(&old, &None, names::secret_name);
         self.index_payload(Kind::Secret, id, None);
         self.with_origin.remove(id);
@@ -96,6 +102,8 @@ impl State {
 
     pub(crate) fn set_config(&mut self, id: &str, new: Option<Config>) -> Change {
         let (old, new) = replace(&mut self.configs, id, new);
+        let bytes = |it: &Option<Arc<Config>>| it.as_ref().map_or(0, |it| it.spec().data.len());
+        self.usage.shift_data(bytes(&old), bytes(&new));
         self.config_names.shift(&old, &new, names::config_name);
         self.index_payload(
             Kind::Config,

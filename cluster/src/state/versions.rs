@@ -24,7 +24,11 @@ pub(crate) const DIGEST_SLOT: u64 = u64::MAX;
 /// The data of non-current versions, by object ID and version. Config data is sealed too, because
 /// it is rarely read.
 #[derive(Clone, Default)]
-pub(crate) struct EarlierVersions(BTreeMap<String, BTreeMap<u64, SealedData>>);
+pub(crate) struct EarlierVersions {
+    objects: BTreeMap<String, BTreeMap<u64, SealedData>>,
+    /// Total size of the plaintext.
+    bytes: usize,
+}
 
 /// Data sealed by the cipher.
 #[derive(Clone)]
@@ -45,35 +49,44 @@ impl SealedData {
 
 impl EarlierVersions {
     pub(crate) fn get(&self, object_id: &str, version: u64) -> Option<&SealedData> {
-        self.0.get(object_id)?.get(&version)
+        self.objects.get(object_id)?.get(&version)
     }
 
     pub(crate) fn insert(&mut self, object_id: &str, version: u64, content: SealedData) {
-        let versions = self.0.entry(object_id.to_owned()).or_default();
-        versions.insert(version, content);
+        let versions = self.objects.entry(object_id.to_owned()).or_default();
+        self.bytes += content.bytes;
+        self.bytes -= versions.insert(version, content).map_or(0, |old| old.bytes);
     }
 
     pub(crate) fn remove(&mut self, object_id: &str, version: u64) -> Option<SealedData> {
-        let versions = self.0.get_mut(object_id)?;
+        let versions = self.objects.get_mut(object_id)?;
         let removed = versions.remove(&version);
+        self.bytes -= removed.as_ref().map_or(0, |old| old.bytes);
         if versions.is_empty() {
-            self.0.remove(object_id);
+            self.objects.remove(object_id);
         }
         removed
     }
 
     /// Drops an object's versions except for those in `kept`. Also keeps its stack file digest.
     pub(crate) fn retain(&mut self, object_id: &str, kept: &BTreeSet<u64>) {
-        if let Some(versions) = self.0.get_mut(object_id) {
-            versions.retain(|version, _| *version == DIGEST_SLOT || kept.contains(version));
+        if let Some(versions) = self.objects.get_mut(object_id) {
+            let is_dropped = |version: &u64| *version != DIGEST_SLOT && !kept.contains(version);
+            let dropped = versions.extract_if(.., |version, _| is_dropped(version));
+            self.bytes -= dropped.map(|(_, old)| old.bytes).sum::<usize>();
             if versions.is_empty() {
-                self.0.remove(object_id);
+                self.objects.remove(object_id);
             }
         }
     }
 
     pub(crate) fn forget(&mut self, object_id: &str) {
-        self.0.remove(object_id);
+        let versions = self.objects.remove(object_id).unwrap_or_default();
+        self.bytes -= versions.values().map(|old| old.bytes).sum::<usize>();
+    }
+
+    pub(crate) fn bytes(&self) -> usize {
+        self.bytes
     }
 
     pub(crate) fn sealed_bytes(&self) -> usize {
@@ -96,7 +109,7 @@ impl EarlierVersions {
     }
 
     fn each(&self) -> impl Iterator<Item = (&str, u64, &SealedData)> {
-        self.0.iter().flat_map(|(object_id, versions)| {
+        self.objects.iter().flat_map(|(object_id, versions)| {
             let versions = versions.iter();
             versions.map(move |(version, content)| (object_id.as_str(), *version, content))
         })

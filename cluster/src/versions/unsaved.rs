@@ -263,10 +263,17 @@ impl<'a> UnsavedValues<'a> {
         self,
         object: PayloadId<'_>,
     ) -> impl Iterator<Item = &'a HeldValue> {
+        (self.reported()).filter(move |value| self.is_named_like(value, object))
+    }
+
+    /// Returns true if a node has reported a value with this name, whether or not the object exists.
+    pub(crate) fn has_reported(self, kind: Kind, name: &str) -> bool {
+        (self.reported()).any(|value| value.kind() == kind && value.name.eq_ignore_ascii_case(name))
+    }
+
+    fn reported(self) -> impl Iterator<Item = &'a HeldValue> {
         let held = self.state.nodes().flat_map(|node| node.values_at_risk());
-        let kept = self.kept().iter().flat_map(|it| &it.values);
-        held.chain(kept)
-            .filter(move |value| self.is_named_like(value, object))
+        held.chain(self.kept().iter().flat_map(|it| &it.values))
     }
 
     fn is_after_recovery(self, node_id: &str, time: Option<Timestamp>) -> bool {

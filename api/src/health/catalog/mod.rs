@@ -336,6 +336,10 @@ pub(super) fn entry(code: Code) -> Entry {
             "The audit log covers fewer than 30 days",
             "run waxseal audit ls to see what is filling the log, and keep older records with \
              waxseal audit export --follow"),
+        Code::DataLimitNear => (Warning, Admin, "config ls --unused-for 1d",
+            "Secrets and configs are filling the managers' memory",
+            "remove unused secrets and configs, erase old versions with waxseal config prune or \
+             waxseal secret prune, or give that manager more memory and restart its daemon"),
         Code::DemotionWaiting => (Warning, Admin, "manager ls", "A demotion is waiting",
             "bring back or repair the remaining managers, or cancel the demotion by promoting the \
              node"),

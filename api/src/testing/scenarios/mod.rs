@@ -2,6 +2,7 @@
 
 mod commits;
 mod events;
+mod limits;
 mod nodes;
 mod objects;
 mod openapi;

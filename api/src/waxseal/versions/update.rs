@@ -64,6 +64,7 @@ impl Update<'_> {
             let can_retry = conflicts < MAX_CONFLICTS;
             let planned = api.read(|state| {
                 let steps = self.plan(state, &results, can_retry)?;
+                state.check_data_limit(steps.iter().map(|step| &step.op), 0)?;
                 // No single command creates several configs, so try the commands on a copy first.
                 let copy = (self.request.dry_run || steps.len() > 1).then(|| state.clone());
                 Ok::<_, ApiError>((steps, copy))

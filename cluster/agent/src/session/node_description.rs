@@ -8,7 +8,7 @@ use std::{
 use tokio::sync::watch;
 use waxseal_ca::LiveTls;
 use waxseal_cluster::{
-    FEATURE_LEVEL, VARIABLES_LEVEL, feature_level_plugin,
+    FEATURE_LEVEL, VARIABLES_LEVEL, feature_level_plugin, memory_limit_plugin,
     objects::{
         EngineDescription, GenericResource, HostRoutes, NativePolicy, NodeDescription, NodeTlsInfo,
         Platform, PluginDescription, Resources, generic_resources,
@@ -66,6 +66,8 @@ pub struct HostFacts {
     pub nano_cpus: i64,
     /// The host's memory, in bytes.
     pub memory_bytes: i64,
+    /// The memory that the daemon may use, in bytes, if that is less than the host has.
+    pub memory_limit: Option<u64>,
     /// The architecture as reported by the kernel, such as `x86_64`.
     pub architecture: String,
     /// Reads the host's current routes, which may block. Returns `None` if they are unknown.
@@ -81,6 +83,8 @@ impl HostFacts {
     ) -> HostFacts {
         let system = rustix::system::uname();
         let processors = thread::available_parallelism().map_or(1, |count| count.get());
+        let meminfo = fs::read_to_string("/proc/meminfo").unwrap_or_default();
+        let memory_bytes = total_memory(&meminfo).unwrap_or(0);
         HostFacts {
             danger_hostname: None,
             engine_version: engine_version.into(),
@@ -92,10 +96,9 @@ impl HostFacts {
             nano_cpus: i64::try_from(processors)
                 .unwrap_or(i64::MAX)
                 .saturating_mul(1_000_000_000),
-            memory_bytes: fs::read_to_string("/proc/meminfo")
-                .ok()
-                .and_then(|text| total_memory(&text))
-                .unwrap_or(0),
+            memory_bytes,
+            memory_limit: waxseal_native::memory_limit()
+                .filter(|limit| *limit < memory_bytes.unsigned_abs()),
             architecture: system.machine().to_string_lossy().into_owned(),
             routes: || None,
         }
@@ -175,6 +178,7 @@ impl HostFacts {
         let identities = self.identities.then_some((PLUGIN_TYPE, PLUGIN_IDENTITY));
         let variables = HAS_LAUNCHER && self.feature_level >= VARIABLES_LEVEL;
         let level = feature_level_plugin(self.feature_level);
+        let memory = self.memory_limit.map(memory_limit_plugin);
         let engine = match dockerd {
             Some(_) => Some((PLUGIN_TYPE, PLUGIN_ENGINE)),
             None => is_engine_lost.map(|_| (PLUGIN_TYPE, PLUGIN_ENGINE_OFFLINE)),
@@ -187,6 +191,7 @@ impl HostFacts {
             .copied()
             .chain([(PLUGIN_TYPE, PLUGIN_HOST), (PLUGIN_TYPE, level.as_str())])
             .chain(limits)
+            .chain(memory.as_deref().map(|name| (PLUGIN_TYPE, name)))
             .chain([(PLUGIN_TYPE, user)])
             .chain(identities)
             .chain(variables.then_some((PLUGIN_TYPE, PLUGIN_VARIABLES)))
@@ -243,6 +248,7 @@ mod tests {
         let (_, declared) = watch::channel(NodeSettings::default());
         let mut facts = HostFacts::read("0", declared, true);
         facts.is_root = true;
+        facts.memory_limit = None;
         let names = |facts: &HostFacts| {
             facts
                 .plugins(None, None, &[])
@@ -265,6 +271,8 @@ mod tests {
         facts.limits = false;
         own.retain(|name| *name != "Waxseal/limits");
         assert_eq!(names(&facts)[5..], own);
+        facts.memory_limit = Some(4096);
+        assert!(names(&facts).contains(&"Waxseal/memory-4096".to_owned()));
     }
 
     #[test]

@@ -4,6 +4,7 @@
 //! children of a cgroup that was delegated to the daemon. With neither, limits can't be enforced,
 //! and a task with limits is rejected.
 
+pub(crate) mod memory;
 mod scope;
 pub(crate) mod systemd;
 

@@ -157,7 +157,7 @@ impl State {
             stacks: vec![stack.clone()],
             services: Vec::new(),
         };
-        for (_, retained) in self.sources.retained.range_mut(keys_in_stack(&stack)) {
+        for retained in self.sources.retained.edit(keys_in_stack(&stack)) {
             retained
                 .policy
                 .get_or_insert_with(|| Box::new(policy.clone()));

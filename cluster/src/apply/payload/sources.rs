@@ -170,8 +170,9 @@ impl State {
             }
         }
         let effect = self.remove_payload(object)?;
-        let values = values.into_iter().map(|value| (value.key(), value));
-        self.sources.retained.extend(values);
+        for value in values {
+            self.sources.retained.insert(value);
+        }
         Ok(effect)
     }
 

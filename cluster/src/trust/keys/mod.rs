@@ -259,7 +259,7 @@ impl State {
             // Whoever has the leaked keys can do everything that a former manager can.
             self.record_former_manager();
             // A later deploy must not bring back a certificate whose key has leaked.
-            (self.sources.retained).retain(|_, retained| retained.certificate.is_none());
+            (self.sources.retained).retain(|retained| retained.certificate.is_none());
         }
         self.retire_keys(if op.compromised {
             KeyRotation::Compromised

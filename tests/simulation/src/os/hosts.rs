@@ -18,6 +18,7 @@ pub(super) struct HostState {
     pub(super) address: Ipv4Addr,
     pub(super) clock_offset: time::Duration,
     pub(super) disk: Disk,
+    memory_kib: u64,
     /// Includes skipped time. `None` while the host is off.
     pub(super) booted_at: Option<Duration>,
     /// The hosts that don't receive this host's packets.
@@ -84,6 +85,11 @@ impl Host {
     /// Fills or empties the disk.
     pub fn set_space(self, space: Space) {
         self.with(|host| host.disk.space = space);
+    }
+
+    /// Sets the amount of memory that the host reports. It's 4 GiB at first.
+    pub fn set_memory_mib(self, mebibytes: u64) {
+        self.with(|host| host.memory_kib = mebibytes << 10);
     }
 
     /// Adds this delay to every sync.
@@ -184,6 +190,7 @@ impl Kernel {
             address: address(last),
             clock_offset: time::Duration::ZERO,
             disk: Disk::new(dir),
+            memory_kib: 4 << 20,
             booted_at: Some(self.now + self.skipped),
             cut_to: BTreeSet::new(),
             loses_responses: false,
@@ -213,7 +220,7 @@ impl Kernel {
                 let uptime = self.now + self.skipped - self.host().booted_at?;
                 Some(format!("{:.2} 0.00\n", uptime.as_secs_f64()))
             }
-            "/proc/meminfo" => Some("MemTotal: 4194304 kB\n".to_owned()),
+            "/proc/meminfo" => Some(format!("MemTotal: {} kB\n", self.host().memory_kib)),
             "/sys/class/dmi/id/product_uuid" => Some(format!("{:032}\n", self.host_id().0)),
             _ => None,
         }

@@ -9,7 +9,7 @@ use waxseal_simulation::{Node, ROOT, Tasks, simulate, skip};
 use waxseal_tests::eventually;
 
 use super::{Code, Critical, Doctor, Notice, Warning, pair};
-use crate::scenarios::support::{RECIPIENT, SOON, back_up};
+use crate::scenarios::support::{Managers, RECIPIENT, SOON, back_up};
 
 const SECRET: &str = "secret password";
 
@@ -301,6 +301,40 @@ fn a_stored_certificate_is_reported_while_a_service_needs_it() -> Result<()> {
             .finds(CODE, Critical, SECRET, "service update --force")?
             .says("version 1")?;
         run("service update --force web")?;
+        found.clears()
+    })
+}
+
+#[test]
+fn the_smallest_manager_limits_the_data_and_warns_first() -> Result<()> {
+    simulate(|| {
+        let mut managers = Managers::with(2, &[], |index, name| {
+            let mut node = Node::prepare(name);
+            node.host.set_memory_mib([4096, 12][index]);
+            node.up().map(|()| node)
+        })?;
+        let (cli, doctor) = (
+            managers.nodes[0].cli.clone(),
+            Doctor::on(&managers.nodes[0]),
+        );
+        let data = vec![b'x'; 900_000];
+        let create = |name: &str| cli.run_with_input(&["config", "create", name, "-"], &data);
+        ensure!(create("a")?.code == 0);
+        doctor.lacks(Code::DataLimitNear)?;
+        ensure!(create("b")?.code == 0);
+        let found = doctor.finds(Code::DataLimitNear, Warning, "cluster", "more memory")?;
+        let found = found.says("the limit is 3.0 MiB")?.says("manager m1")?;
+        ensure!(create("c")?.code == 0);
+        let error = create("d")?.err();
+        ensure!(error.contains("no space for 879 KiB"), "{error}");
+        let _full = doctor.finds(Code::DataLimitNear, Critical, "cluster", "remove unused")?;
+
+        let listed = cli.ok_line("config ls --format json")?;
+        ensure!(listed.contains("\"c\"") && !listed.contains("\"Data\""));
+        cli.ok_line("config rm a")?;
+        ensure!(create("d")?.code == 0);
+        managers.nodes[1].host.set_memory_mib(64);
+        managers.nodes[1].restart()?;
         found.clears()
     })
 }
