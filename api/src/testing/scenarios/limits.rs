@@ -9,7 +9,10 @@ use serde_json::{Value, json};
 use waxseal_cluster::objects::{Config, ConfigSpec, CreateConfig, command::Op};
 
 use super::super::{FakeCluster, replay::Client};
-use crate::http::pending_data::PendingData;
+use crate::{
+    cluster::{ManagerGroup, NodeControl},
+    http::pending_data::PendingData,
+};
 
 const LARGE: usize = 100_000;
 
@@ -57,6 +60,10 @@ async fn an_oversized_service_is_rejected_and_an_existing_one_can_be_fixed() {
         task.unwrap().container.as_mut().unwrap().env = vec!["x".repeat(1_200_000)];
     });
     cluster.advance(3600);
+    cluster.set_group(ManagerGroup {
+        leader: Some(cluster.local().node_id),
+        ..ManagerGroup::default()
+    });
     let findings = client.get("/waxseal/v1/findings").await.text;
     assert!(findings.contains(too_large), "{findings}");
     assert_eq!(update(&client, path, "", &service(1)).await.0, 200);
