@@ -281,8 +281,8 @@ fn check_invariants(state: &State) -> Result<(), TestCaseError> {
     prop_assert_eq!(&anew.config_names, &state.config_names);
     prop_assert_eq!(&anew.service_names, &state.service_names);
     prop_assert_eq!(&anew.hostnames, &state.hostnames);
-    prop_assert_eq!(&anew.tasks_by_node, &state.tasks_by_node);
-    prop_assert_eq!(&anew.tasks_by_service, &state.tasks_by_service);
+    anew.assert_tasks_are_indexed();
+    state.assert_tasks_are_indexed();
     prop_assert_eq!(&anew.secret_users, &state.secret_users);
     prop_assert_eq!(&anew.config_users, &state.config_users);
     prop_assert_eq!(&anew.bans, &state.bans);

@@ -1,6 +1,9 @@
 //! The kinds of tasks and services, and whether a task should run.
 
-use crate::objects::{Service, Task, TaskState, service_spec::Mode};
+use crate::objects::{
+    PortConfig, Service, Task, TaskState, port_config::PublishMode, references::observed_state,
+    service_spec::Mode,
+};
 
 /// The image name reserved for native tasks.
 const HOST_IMAGE: &str = "host";
@@ -18,6 +21,32 @@ const HOST_PREFIXES: [&str; 6] = [
 /// job.
 pub fn is_wanted(task: &Task) -> bool {
     task.desired_state <= TaskState::Complete as i32
+}
+
+/// Returns true if the task should run, but hasn't been assigned to a node yet.
+pub(crate) fn is_waiting(task: &Task) -> bool {
+    observed_state(task) < TaskState::Assigned && is_wanted(task)
+}
+
+/// Returns true if the task competes with other tasks for a node's resources or ports.
+pub(crate) fn claims_resources(task: &Task) -> bool {
+    let reserved = task.spec().resources().reservations();
+    reserved.nano_cpus > 0
+        || reserved.memory_bytes > 0
+        || !reserved.generic.is_empty()
+        || host_ports(task).next().is_some()
+}
+
+/// Returns the fixed host ports that a task publishes. Ports that the node picks can't conflict.
+pub(crate) fn host_ports(task: &Task) -> impl Iterator<Item = (i32, u32)> {
+    let ports = &task.endpoint().ports;
+    let is_fixed = |port: &&PortConfig| {
+        port.publish_mode == PublishMode::Host as i32 && port.published_port != 0
+    };
+    ports
+        .iter()
+        .filter(is_fixed)
+        .map(|port| (port.protocol, port.published_port))
 }
 
 /// Returns true if the task is a standalone container's network attachment, which has no service.

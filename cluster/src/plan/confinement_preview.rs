@@ -132,7 +132,7 @@ impl Facts {
             // These are derived from objects that have facts.
             versioned: _, networks: _, outgoing_networks: _, removed_networks: _, reserving: _,
             secret_names: _, config_names: _, service_names: _, hostnames: _, node_keys: _,
-            tasks_by_node: _, tasks_by_service: _, secret_users: _, config_users: _,
+            task_index: _, secret_users: _, config_users: _,
             credentials: _, with_origin: _,
         } = state;
         let AccessTables { users, confinements, authority: _ } = access;

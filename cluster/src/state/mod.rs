@@ -24,6 +24,7 @@ pub(crate) mod payload;
 pub(crate) mod secrecy;
 pub(crate) mod sources;
 pub(crate) mod store;
+pub(crate) mod task_index;
 pub(crate) mod usage;
 pub(crate) mod versions;
 
@@ -55,6 +56,7 @@ use crate::{
         payload::StoredSecret,
         secrecy::cipher::PayloadCipher,
         sources::{OriginIndex, Retained, SourceTables},
+        task_index::TaskIndex,
         usage::Usage,
         versions::EarlierVersions,
     },
@@ -97,8 +99,7 @@ pub struct State {
     pub(crate) hostnames: Groups,
     /// Nodes by the digest of the key in their latest certificate request.
     pub(crate) node_keys: Groups,
-    pub(crate) tasks_by_node: Groups,
-    pub(crate) tasks_by_service: Groups,
+    pub(crate) task_index: TaskIndex,
     pub(crate) secret_users: Users,
     pub(crate) config_users: Users,
     pub(crate) last_uses: LastUses,
@@ -141,8 +142,7 @@ impl State {
             service_names: Names::default(),
             hostnames: Groups::default(),
             node_keys: Groups::default(),
-            tasks_by_node: Groups::default(),
-            tasks_by_service: Groups::default(),
+            task_index: TaskIndex::default(),
             secret_users: Users::default(),
             config_users: Users::default(),
             last_uses: LastUses::new(),
@@ -328,15 +328,12 @@ impl State {
 
     /// Returns the tasks assigned to a node, ordered by ID.
     pub fn tasks_of_node(&self, node_id: &str) -> impl Iterator<Item = &Arc<Task>> {
-        self.tasks_by_node
-            .get(node_id)
-            .filter_map(|id| self.tasks.get(id))
+        self.task_index.by_node.get(node_id)
     }
 
     /// Returns a service's tasks, ordered by ID.
     pub fn tasks_of_service(&self, service_id: &str) -> impl Iterator<Item = &Arc<Task>> {
-        self.tasks_by_service
-            .get(service_id)
-            .filter_map(|id| self.tasks.get(id))
+        let tasks = self.task_index.by_service.get(service_id);
+        tasks.take_while(|task| !task.service_id.is_empty())
     }
 }

@@ -161,12 +161,7 @@ impl State {
     pub(crate) fn set_task(&mut self, id: &str, new: Option<Task>) -> Change {
         let (old, new) = replace(&mut self.tasks, id, new);
         let (before, after) = (old.as_deref(), new.as_deref());
-        let node = |task: Option<&Task>| task.map_or(String::new(), |task| task.node_id.clone());
-        let service =
-            |task: Option<&Task>| task.map_or(String::new(), |task| task.service_id.clone());
-        self.tasks_by_node.shift(id, &node(before), &node(after));
-        self.tasks_by_service
-            .shift(id, &service(before), &service(after));
+        self.task_index.shift(old.as_ref(), new.as_ref());
         self.shift_task_users(id, before, after);
         self.shift_task_addresses(before, after);
         // A task that is created already terminated never uses its credentials, so drop them.

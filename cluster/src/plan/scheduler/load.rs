@@ -7,8 +7,9 @@ use time::{Duration, OffsetDateTime};
 use crate::{
     State, is_final,
     objects::{
-        GenericResource, Node, PortConfig, Resources, Task, TaskState,
-        generic_resources::GenericResourcePool, port_config::PublishMode, tasks::is_wanted,
+        GenericResource, Node, Resources, Task, TaskState,
+        generic_resources::GenericResourcePool,
+        tasks::{claims_resources, host_ports, is_wanted},
     },
     observed_state,
     plan::task::{is_current, status_time},
@@ -111,18 +112,6 @@ impl<'a> Load<'a> {
     }
 }
 
-/// Returns the fixed host ports that a task publishes. Ports that the node picks can't conflict.
-pub(super) fn host_ports(task: &Task) -> impl Iterator<Item = (i32, u32)> {
-    let ports = &task.endpoint().ports;
-    let is_fixed = |port: &&PortConfig| {
-        port.publish_mode == PublishMode::Host as i32 && port.published_port != 0
-    };
-    ports
-        .iter()
-        .filter(is_fixed)
-        .map(|port| (port.protocol, port.published_port))
-}
-
 /// All nodes and their loads, indexed by node ID.
 pub(super) struct Fleet<'a> {
     pub(super) loads: Vec<Load<'a>>,
@@ -130,8 +119,26 @@ pub(super) struct Fleet<'a> {
 }
 
 impl<'a> Fleet<'a> {
-    pub(super) fn new(state: &'a State, now: OffsetDateTime) -> Fleet<'a> {
-        Fleet::with_tasks(state, state.tasks().map(AsRef::as_ref), now)
+    /// Builds a fleet for placing these groups of similar tasks. Other services' tasks are only
+    /// counted, unless a group competes with them for resources.
+    pub(super) fn new(
+        state: &'a State,
+        groups: &[Vec<&'a Task>],
+        now: OffsetDateTime,
+    ) -> Fleet<'a> {
+        let index = &state.task_index;
+        let firsts = || groups.iter().filter_map(|tasks| tasks.first());
+        let services: BTreeSet<&str> = firsts().map(|task| &*task.service_id).collect();
+        let competes = firsts().any(|task| claims_resources(task));
+        let rivals = (index.claiming.keys().take_while(|_| competes))
+            .filter(|id| !services.contains(id))
+            .flat_map(|id| index.claiming.get(id));
+        let own = services.iter().flat_map(|id| index.by_service.get(id));
+        let mut fleet = Fleet::with_tasks(state, own.chain(rivals).map(AsRef::as_ref), now);
+        for load in &mut fleet.loads {
+            load.tasks = index.running_on(&load.node.id);
+        }
+        fleet
     }
 
     /// Builds a fleet whose loads include only the given tasks.

@@ -21,7 +21,7 @@ use time::OffsetDateTime;
 use self::{
     addresses::Addresses,
     filter::{TaskRequirements, Unfit},
-    load::{Fleet, Load, host_ports},
+    load::{Fleet, Load},
     spread::{Spread, descriptors},
 };
 use super::{
@@ -34,7 +34,7 @@ use crate::{
     State,
     objects::{
         Service, Task, TaskChange, TaskOrigin, TaskState, TaskStatus, service_spec::Mode,
-        tasks::is_wanted,
+        tasks::claims_resources,
     },
     observed_state, timestamp,
 };
@@ -47,7 +47,7 @@ pub fn schedule(state: &State, now: OffsetDateTime) -> Vec<TaskChange> {
     if groups.is_empty() {
         return changes.into_list();
     }
-    let mut fleet = Fleet::new(state, now);
+    let mut fleet = Fleet::new(state, &groups, now);
     let mut addresses = Addresses::new(state);
     for tasks in groups {
         if !changes.has_capacity() {
@@ -77,10 +77,10 @@ pub fn unplaceable(state: &State, service: &Service, now: OffsetDateTime) -> Opt
     let task = build_task(service, cluster, &Place::Slot(1), String::new(), now).ok()?;
     let needs = TaskRequirements::from_task(&task, state)?;
     // Node load matters only for tasks with reservations or host ports.
-    let takes =
-        task.spec().resources().reservations.is_some() || host_ports(&task).next().is_some();
-    let others = takes.then(|| state.tasks()).into_iter().flatten();
-    let others = others.filter(|other| other.service_id != service.id);
+    let claiming = &state.task_index.claiming;
+    let competes = claims_resources(&task);
+    let rivals = claiming.keys().take_while(|_| competes);
+    let others = (rivals.filter(|id| *id != service.id)).flat_map(|id| claiming.get(id));
     let fleet = Fleet::with_tasks(state, others.map(AsRef::as_ref), now);
     let mut unfit: BTreeMap<Unfit, usize> = BTreeMap::new();
     for load in &fleet.loads {
@@ -107,10 +107,8 @@ fn waiting_task_groups<'a>(
     changes: &mut Changes,
 ) -> Vec<Vec<&'a Task>> {
     let mut groups: BTreeMap<_, Vec<&Task>> = BTreeMap::new();
-    for task in state.tasks() {
-        if observed_state(task) >= TaskState::Assigned || !is_wanted(task) {
-            continue;
-        }
+    let waiting = &state.task_index.waiting;
+    for task in waiting.keys().flat_map(|id| waiting.get(id)) {
         if let Err(fault) = check_outgoing_task(task) {
             if changes.has_capacity() {
                 changes.set_status(task, rejected(fault.to_string(), now));

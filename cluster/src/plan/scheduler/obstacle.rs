@@ -8,14 +8,14 @@ use time::OffsetDateTime;
 use super::{
     addresses::Addresses,
     filter::{TaskRequirements, Unfit},
-    load::{Load, host_ports},
+    load::Load,
 };
 use crate::{
     State, is_final,
     objects::{
         Availability, Node, NodeState, Service, Task, TaskState,
         nodes::{is_member, node_state, takes_new_tasks},
-        tasks::{is_job, is_wanted},
+        tasks::{host_ports, is_job, is_wanted},
     },
     observed_state,
     plan::{Place, build_task, task::created_at},

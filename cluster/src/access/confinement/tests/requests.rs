@@ -105,9 +105,10 @@ fn a_preview_names_limits_that_engines_reject_and_tasks_that_run_again() {
         assert_eq!(preview.contains("fail to start"), is_rejected, "{preview}");
         assert!(!preview.contains("finished"), "{preview}");
     }
-    let finished = Arc::make_mut(state.tasks.get_mut("t1").unwrap());
+    let mut finished = crate::objects::Task::clone(state.task("t1").unwrap());
     let status = finished.status.get_or_insert_default();
     status.set_state(crate::objects::TaskState::Complete);
+    state.set_task("t1", Some(finished));
     let preview = consequences(&state, &[("max-pids", "60")], false);
     assert!(
         preview.contains("run its finished tasks again"),

@@ -538,6 +538,7 @@ fn plans_ask_for_nothing(world: &mut World) {
 
 fn check(world: &mut World) {
     world.settle();
+    world.state.assert_tasks_are_indexed();
     plans_ask_for_nothing(world);
     no_two_wanted_in_one_place_beyond_start_first(world);
     nothing_wanted_on_a_node_that_holds_no_tasks(world);
