@@ -1,26 +1,79 @@
-//! Collects the task changes that a plan makes.
+//! Collects the task changes that a plan makes, and packs them into commands.
+//!
+//! Each service gets a *turn* in each plan, with its own limit on changes. A service with a long
+//! backlog therefore can't use up another service's share.
 
 use std::collections::BTreeMap;
 
 use prost::Message;
 
 use crate::{
-    MAX_COMMAND_BYTES,
-    objects::{GenericResource, Task, TaskChange, TaskState, TaskStatus, TaskUpdate, task_change},
+    MAX_COMMAND_BYTES, State,
+    objects::{
+        ChangeTasks, GenericResource, Task, TaskChange, TaskState, TaskStatus, TaskUpdate,
+        task_change,
+    },
     version_of,
 };
 
-/// Approximate limit on the number of task changes per plan. The rest follow in the next run. A
-/// plan always fits in one command and must be applied as one, so that related changes take effect
-/// together.
+/// Approximate limit on the number of task changes in an ordinary turn. The rest follow in the next
+/// plan. Such a turn always fits in one command, so its changes take effect together.
 pub const MAX_CHANGES: usize = 1_000;
 /// Maximum size of a task in bytes. [`crate::State::check_task_size`] rejects larger specs.
 pub const MAX_TASK_BYTES: usize = 1024 * 1024;
 
-/// Size limit in bytes for a plan's new tasks and assigned generic resources. The last item added
-/// may exceed it, but even with the largest possible task, the plan fits in one command.
+/// Size limit in bytes for an ordinary turn's new tasks and assigned generic resources. The last
+/// item added may exceed it.
 const MAX_BYTES: usize = 256 * 1024;
-const _: () = assert!(MAX_BYTES + MAX_TASK_BYTES + 200 * MAX_CHANGES < MAX_COMMAND_BYTES);
+/// Limits for one command. An ordinary turn stays within them, even with the largest possible task.
+const COMMAND_CHANGES: usize = 2 * MAX_CHANGES;
+const COMMAND_BYTES: usize = MAX_BYTES + MAX_TASK_BYTES + 200 * MAX_CHANGES;
+const _: () = assert!(COMMAND_BYTES + 8 * COMMAND_CHANGES < MAX_COMMAND_BYTES);
+
+/// A turn may make one change for this many of the service's tasks.
+const TASKS_PER_CHANGE: usize = 4;
+
+/// Packs a plan's task changes into commands, which must be proposed in order. A service's turn is
+/// split only if it doesn't fit in one command.
+pub fn into_commands(state: &State, changes: Vec<TaskChange>) -> Vec<ChangeTasks> {
+    let services = changes.iter().map(|change| match change.change.as_ref()? {
+        task_change::Change::Create(task) => Some(&task.service_id),
+        task_change::Change::Update(TaskUpdate { task_id, .. })
+        | task_change::Change::Remove(task_id) => Some(&state.task(task_id)?.service_id),
+    });
+    let sizes = changes.iter().map(Message::encoded_len);
+    let items: Vec<_> = services.zip(sizes).collect();
+    let (mut lengths, mut count, mut bytes) = (Vec::new(), 0, 0);
+    for turn in items.chunk_by(|one, other| one.0 == other.0) {
+        let turn_bytes: usize = turn.iter().map(|(_, size)| size).sum();
+        for (index, (_, size)) in turn.iter().enumerate() {
+            let needed = if index == 0 {
+                (turn.len(), turn_bytes)
+            } else {
+                (1, *size)
+            };
+            if count > 0 && (count + needed.0 > COMMAND_CHANGES || bytes + needed.1 > COMMAND_BYTES)
+            {
+                lengths.push(count);
+                (count, bytes) = (0, 0);
+            }
+            (count, bytes) = (count + 1, bytes + size);
+        }
+    }
+    lengths.extend((count > 0).then_some(count));
+    let mut changes = changes.into_iter();
+    let commands = lengths.into_iter().map(|length| ChangeTasks {
+        changes: changes.by_ref().take(length).collect(),
+    });
+    commands.collect()
+}
+
+/// Lists the changes of several turns. Short turns come first, so that they don't wait for long ones.
+pub(super) fn join_turns(turns: impl IntoIterator<Item = Changes>) -> Vec<TaskChange> {
+    let mut turns = Vec::from_iter(turns);
+    turns.sort_by_key(Changes::len);
+    turns.into_iter().flat_map(Changes::into_list).collect()
+}
 
 /// A set of task changes, with at most one change per existing task.
 #[derive(Debug, Default)]
@@ -28,13 +81,36 @@ pub(super) struct Changes {
     existing: BTreeMap<String, task_change::Change>,
     created: Vec<Task>,
     bytes: usize,
+    /// How many more changes than [`MAX_CHANGES`] are allowed.
+    extra: usize,
 }
 
 impl Changes {
-    /// Returns true if the plan has space for more changes. The limits are soft, so the caller may
+    /// Starts a service's turn. Planning it means reading all nodes and all of the service's tasks,
+    /// so its limit grows with their number. With a fixed limit, the total cost would be quadratic.
+    pub(super) fn for_service(state: &State, service_id: &str) -> Changes {
+        let tasks = state.task_index.by_service.count(service_id);
+        let limit = state.nodes.len() + tasks / TASKS_PER_CHANGE;
+        Changes {
+            extra: limit.saturating_sub(MAX_CHANGES),
+            ..Changes::default()
+        }
+    }
+
+    /// Reduces the limit to an ordinary turn's, for changes that must take effect together.
+    pub(super) fn limit_to_one_command(&mut self) {
+        self.extra = 0;
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.existing.len() + self.created.len()
+    }
+
+    /// Returns true if the turn has space for more changes. The limits are soft, so the caller may
     /// then add an entire group of related changes.
     pub(super) fn has_capacity(&self) -> bool {
-        self.existing.len() + self.created.len() < MAX_CHANGES && self.bytes < MAX_BYTES
+        self.len() < MAX_CHANGES + self.extra
+            && self.bytes < MAX_BYTES + MAX_BYTES / MAX_CHANGES * self.extra
     }
 
     /// Raises a task's desired state. The desired state is never lowered.
@@ -162,8 +238,41 @@ mod tests {
         changes.create(with_env(MAX_TASK_BYTES - 100));
         let changes = changes.into_list();
         assert_eq!(changes.len(), 4);
-        let bytes = crate::objects::ChangeTasks { changes }.encoded_len();
+        let bytes = ChangeTasks { changes }.encoded_len();
         assert!(bytes < MAX_COMMAND_BYTES, "{bytes}");
+    }
+
+    proptest::proptest! {
+        #![proptest_config(proptest::prelude::ProptestConfig::with_cases(20))]
+
+        #[test]
+        fn only_a_turn_that_exceeds_a_command_is_split(
+            turns in proptest::collection::vec((1..3_000usize, 0..1_500usize), 0..5),
+        ) {
+            let mut changes = Changes::default();
+            for (service, (count, bytes)) in turns.iter().enumerate() {
+                for slot in 0..*count as u64 {
+                    let (id, service_id) = ("x".repeat(*bytes), service.to_string());
+                    changes.create(Task { id, service_id, slot, ..task() });
+                }
+            }
+            let changes = changes.into_list();
+            let commands = into_commands(&crate::testing::bootstrapped(), changes.clone());
+            let mut ends = vec![0];
+            for command in &commands {
+                assert!((1..=COMMAND_CHANGES).contains(&command.changes.len()));
+                assert!(command.encoded_len() < MAX_COMMAND_BYTES - 10_000);
+                ends.push(ends[ends.len() - 1] + command.changes.len());
+            }
+            let mut start = 0;
+            for (count, _) in turns {
+                let bytes: usize = changes[start..][..count].iter().map(Message::encoded_len).sum();
+                let is_split = ends.iter().any(|end| (start + 1..start + count).contains(end));
+                assert_eq!(is_split, count > COMMAND_CHANGES || bytes > COMMAND_BYTES);
+                start += count;
+            }
+            assert!(commands.into_iter().flat_map(|it| it.changes).eq(changes));
+        }
     }
 
     #[test]

@@ -144,6 +144,7 @@ impl Fence {
             return false;
         }
         let mut is_waiting = false;
+        let mut stopped = StoppedTasks::default();
         changes.retain_mut(|change| {
             let Some(Change::Update(update)) = &mut change.change else {
                 return true;
@@ -158,8 +159,8 @@ impl Fence {
                 return false;
             }
             let target = update.node_id.as_deref();
-            let Some(old) = target.and_then(|network| self.blocker(state, task, network, now))
-            else {
+            let blocker = |target| self.blocker(state, stopped.in_slot(state, task), target, now);
+            let Some(old) = target.and_then(blocker) else {
                 return true;
             };
             is_waiting = true;
@@ -181,16 +182,17 @@ impl Fence {
         }
     }
 
-    /// Returns a task that must stop before `replacement` can be assigned to the node `target`.
+    /// Returns one of a slot's `stopped` tasks that must exit before its replacement can be assigned
+    /// to the node `target`.
     fn blocker<'a>(
         &mut self,
         state: &'a State,
-        replacement: &'a Task,
+        stopped: &[&'a Task],
         target: &str,
         now: Duration,
     ) -> Option<&'a Task> {
         let mut blocker = None;
-        for old in slot_of(state, replacement).filter(|task| !is_wanted(task)) {
+        for &old in stopped {
             let blocks = self.may_be_running(state, old, now)
                 && self.0.get_mut(&old.id).is_none_or(|listed| {
                     listed.must_stop |=
@@ -247,13 +249,36 @@ fn is_job(task: &Task) -> bool {
     task.job_iteration.is_some()
 }
 
-/// Returns the other tasks in a replica's slot. A global task can't move.
+/// The tasks that were ordered to stop, by service ID and slot. Each service is read once, because
+/// a plan can assign thousands of its tasks.
+#[derive(Default)]
+struct StoppedTasks<'a>(BTreeMap<&'a str, BTreeMap<u64, Vec<&'a Task>>>);
+
+impl<'a> StoppedTasks<'a> {
+    fn in_slot(&mut self, state: &'a State, task: &'a Task) -> &[&'a Task] {
+        let slots = self.0.entry(&task.service_id).or_insert_with(|| {
+            let mut slots: BTreeMap<_, Vec<_>> = BTreeMap::new();
+            for other in replicas(state, task).filter(|other| !is_wanted(other)) {
+                slots.entry(other.slot).or_default().push(other);
+            }
+            slots
+        });
+        slots.get(&task.slot).map_or(&[], Vec::as_slice)
+    }
+}
+
+/// Returns the other tasks in a replica's slot.
 fn slot_of<'a>(state: &'a State, task: &'a Task) -> impl Iterator<Item = &'a Task> {
+    replicas(state, task).filter(|other| other.slot == task.slot && other.id != task.id)
+}
+
+/// Returns the tasks of a replica's service. A global task can't move.
+fn replicas<'a>(state: &'a State, task: &'a Task) -> impl Iterator<Item = &'a Task> {
     let service = state.service(&task.service_id);
     let mode = service.and_then(|service| service.spec().mode.as_ref());
     let is_replica = matches!(mode, Some(Mode::Replicated(_) | Mode::ReplicatedJob(_)));
     let tasks = state.tasks_of_service(&task.service_id).map(|task| &**task);
-    tasks.filter(move |other| is_replica && other.slot == task.slot && other.id != task.id)
+    tasks.take_while(move |_| is_replica)
 }
 
 #[cfg(test)]

@@ -15,11 +15,13 @@
 //! - [`build_task`] and [`attachments`] build a task, and [`check_outgoing_task`] validates it
 //!   before it is sent to a node.
 //!
-//! Plans keep no state of their own. Each run returns a bounded number of changes
-//! ([`MAX_CHANGES`]). Once those are applied, later runs return the rest, until nothing is left.
+//! Plans keep no state of their own. Each run returns a bounded number of changes for each service.
+//! Once those are applied, later runs return the rest, until nothing is left.
 
 mod changes;
 mod confinement_preview;
+#[cfg(test)]
+mod fairness_tests;
 mod fencing;
 #[cfg(test)]
 mod identity_tests;
@@ -44,7 +46,7 @@ mod variable_tests;
 mod versions;
 
 pub use crate::objects::nodes::MemberView;
-pub use changes::{MAX_CHANGES, MAX_TASK_BYTES};
+pub use changes::{MAX_CHANGES, MAX_TASK_BYTES, into_commands};
 pub use confinement_preview::Preview;
 pub use fencing::{FENCE_INTERVAL, Fence, FenceOrders};
 pub use images::{ImageLookup, ServiceImage};

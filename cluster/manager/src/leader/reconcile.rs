@@ -10,8 +10,7 @@ use tokio::sync::Notify;
 use waxseal_cluster::{
     Change,
     objects::{
-        ChangeTasks, NodeObservation, NodeState, ObserveNodes, ReturnReservations, TaskChange,
-        command::Op,
+        NodeObservation, NodeState, ObserveNodes, ReturnReservations, TaskChange, command::Op,
     },
     plan, random_id,
 };
@@ -85,16 +84,9 @@ impl LeaderLoop for Reconciler {
         }
         self.idle_round_time = Duration::ZERO;
         let mut wake = MAX_INTERVAL;
-        let mut has_backlog = false;
         for _ in 0..MAX_ROUNDS {
             let begin = Instant::now();
-            // Placing thousands of tasks takes many rounds, and checking every node in each one
-            // would be slow. Each step still starts with that check.
-            let (asked, node_wake) = if has_backlog {
-                (false, MAX_INTERVAL)
-            } else {
-                self.plan_nodes().await?
-            };
+            let (asked, node_wake) = self.plan_nodes().await?;
             let (ordered, version_wake) = self.plan_versions().await?;
             let (changed, service_wake) = self.plan_services().await?;
             let (scheduled, fence_wake) = self.plan_placement().await?;
@@ -102,11 +94,10 @@ impl LeaderLoop for Reconciler {
                 .min(service_wake)
                 .min(version_wake)
                 .min(fence_wake);
-            if !asked && !ordered && !changed && scheduled == 0 && !has_backlog {
+            if !asked && !ordered && !changed && !scheduled {
                 self.idle_round_time = begin.elapsed();
                 return Ok(wake.min(MAX_INTERVAL));
             }
-            has_backlog = !asked && scheduled >= plan::MAX_CHANGES / 2;
         }
         Ok(wake.min(RETRY_INTERVAL))
     }
@@ -238,8 +229,7 @@ impl Reconciler {
         Ok((asked, wake))
     }
 
-    /// Returns the number of changed tasks, and the time until the next run.
-    async fn plan_placement(&self) -> Result<(usize, Duration), ProposeError> {
+    async fn plan_placement(&self) -> Result<(bool, Duration), ProposeError> {
         let now = self.core.clock.now();
         let mut changes = self.core.read(|state| plan::schedule(state, now));
         let is_waiting = self.withhold(&mut changes);
@@ -248,9 +238,7 @@ impl Reconciler {
         } else {
             MAX_INTERVAL
         };
-        let count = changes.len();
-        self.change_tasks(changes).await?;
-        Ok((count, wake))
+        Ok((self.change_tasks(changes).await?, wake))
     }
 
     /// Removes the changes that must wait for a task on a locked manager to stop.
@@ -263,8 +251,9 @@ impl Reconciler {
         if changes.is_empty() {
             return Ok(false);
         }
-        self.propose(Op::ChangeTasks(ChangeTasks { changes }))
-            .await?;
+        for command in self.core.read(|state| plan::into_commands(state, changes)) {
+            self.propose(Op::ChangeTasks(command)).await?;
+        }
         Ok(true)
     }
 

@@ -30,7 +30,12 @@ use self::{
     slot::{Blocked, Slot, SlotState},
 };
 use super::{
-    Place, build_task, changes::Changes, reaper, task::is_current, times::earlier, versions,
+    Place, build_task,
+    changes::{Changes, join_turns},
+    reaper,
+    task::is_current,
+    times::earlier,
+    versions,
 };
 use crate::{
     RELEASE_0_4_LEVEL, State, is_final,
@@ -47,7 +52,7 @@ pub const MAX_REPLICAS: u64 = 100_000;
 /// The changes planned by [`orchestrate`].
 #[derive(Clone, Debug, Default)]
 pub struct Planned {
-    /// The contents of one `ChangeTasks` command: changes to existing tasks, then new tasks.
+    /// For each service, the changes to existing tasks, and then the new tasks.
     pub changes: Vec<TaskChange>,
     /// `UpdateService` commands that record update progress or start a rollback. Each includes the
     /// service version that it is based on, so that stale commands are rejected.
@@ -96,7 +101,7 @@ impl<'a> View<'a> {
     }
 }
 
-/// The output that all planning steps add to.
+/// The output of one service's turn.
 struct Draft<'i> {
     changes: Changes,
     service_updates: Vec<Op>,
@@ -134,43 +139,53 @@ pub(super) fn has_ended(
 /// Plans the tasks of all services. `ids` must return a new object ID on each call.
 pub fn orchestrate(state: &State, now: OffsetDateTime, ids: &mut dyn FnMut() -> String) -> Planned {
     let view = View { state, now };
+    let (mut planned, mut turns) = (Planned::default(), Vec::new());
+    let services = state.services().map(|service| service.id.as_str());
+    for id in
+        std::collections::BTreeSet::from_iter(services.chain(state.task_index.by_service.keys()))
+    {
+        let mut draft = plan_service(&view, id, ids);
+        planned.wake_at = earlier(planned.wake_at, draft.wake_at);
+        planned.service_updates.append(&mut draft.service_updates);
+        turns.push(draft.changes);
+    }
+    planned.changes = join_turns(turns);
+    planned
+}
+
+/// Plans one service's turn. A removed service gets turns for as long as it has tasks.
+fn plan_service<'i>(view: &View<'_>, id: &str, ids: &'i mut dyn FnMut() -> String) -> Draft<'i> {
     let mut draft = Draft {
-        changes: Changes::default(),
+        changes: Changes::for_service(view.state, id),
         service_updates: Vec::new(),
         wake_at: None,
         ids,
     };
-    for service in state.services() {
-        if !draft.changes.has_capacity() {
-            break;
-        }
+    if let Some(service) = view.state.service(id) {
         match &service.spec().mode {
             Some(Mode::Replicated(mode)) => {
-                replicated::plan(&view, service, mode.replicas, &mut draft);
+                replicated::plan(view, service, mode.replicas, &mut draft);
             }
-            Some(Mode::Global(_)) => global::plan(&view, service, &mut draft),
+            Some(Mode::Global(_)) => global::plan(view, service, &mut draft),
             Some(Mode::ReplicatedJob(mode)) => {
-                job::plan_replicated(&view, service, mode, &mut draft);
+                job::plan_replicated(view, service, mode, &mut draft);
             }
-            Some(Mode::GlobalJob(_)) => job::plan_global(&view, service, &mut draft),
+            Some(Mode::GlobalJob(_)) => job::plan_global(view, service, &mut draft),
             None => {}
         }
     }
-    reap_removed_tasks(&view, &mut draft);
+    reap_removed_tasks(view, id, &mut draft);
     if !draft.changes.has_capacity() {
-        draft.wake(now);
+        draft.wake(view.now);
     }
-    Planned {
-        changes: draft.changes.into_list(),
-        service_updates: draft.service_updates,
-        wake_at: draft.wake_at,
-    }
+    draft
 }
 
 /// Cleans up tasks that are marked for removal or whose service or network was removed. Network
 /// attachments of standalone containers have no service and last until their engine releases them.
-fn reap_removed_tasks(view: &View<'_>, draft: &mut Draft<'_>) {
-    for task in view.state.tasks() {
+fn reap_removed_tasks(view: &View<'_>, service_id: &str, draft: &mut Draft<'_>) {
+    let is_removed = view.state.service(service_id).is_none();
+    for task in view.state.task_index.by_service.get(service_id) {
         if !draft.changes.has_capacity() {
             return;
         }
@@ -186,7 +201,7 @@ fn reap_removed_tasks(view: &View<'_>, draft: &mut Draft<'_>) {
             if is_final(task) {
                 draft.changes.remove(task);
             }
-        } else if view.state.service(&task.service_id).is_none() {
+        } else if is_removed {
             draft.changes.want(task, TaskState::Remove);
         }
     }

@@ -1,5 +1,7 @@
 //! An update or rollback in progress: its settings, and what each slot's history says about it.
 
+use std::cell::OnceCell;
+
 use time::{Duration, OffsetDateTime};
 
 use super::{View, slot::Slot};
@@ -9,7 +11,7 @@ use crate::{
         outcome::has_failed,
         task::{created_at, exited_on_its_own, running_since, status_time},
         times::{after, clamped_duration, opt_date_time},
-        versions,
+        unplaceable, versions,
     },
 };
 
@@ -22,6 +24,7 @@ pub(super) struct Rollout<'a> {
     pub(super) config: UpdateConfig,
     pub(super) started_at: OffsetDateTime,
     pub(super) is_rollback: bool,
+    is_placeable: OnceCell<bool>,
 }
 
 impl<'a> Rollout<'a> {
@@ -42,7 +45,14 @@ impl<'a> Rollout<'a> {
             started_at: opt_date_time(status.started_at.as_ref())
                 .unwrap_or(OffsetDateTime::UNIX_EPOCH),
             is_rollback: status.state() == State::RollbackStarted,
+            is_placeable: OnceCell::new(),
         })
+    }
+
+    /// Returns true if some node could run a task with the new spec.
+    pub(super) fn is_placeable(&self) -> bool {
+        let View { state, now } = *self.view;
+        *(self.is_placeable).get_or_init(|| unplaceable(state, self.service, now).is_none())
     }
 
     /// Returns the tasks that must stay in a slot's history until the rollout ends.

@@ -24,7 +24,7 @@ use crate::{
         outcome::has_failed,
         task::{created_at, exited_on_its_own, status_time},
         times::after,
-        unplaceable, versions,
+        versions,
     },
     timestamp, version_of,
 };
@@ -202,6 +202,8 @@ fn advance(
         most => most.saturating_sub(busy),
     };
     for (_, (one, task)) in (0..free).zip(turns) {
+        // The old task must stop in the same command that creates its replacement.
+        draft.changes.limit_to_one_command();
         if !draft.changes.has_capacity() {
             return;
         }
@@ -212,7 +214,6 @@ fn advance(
 /// `is_open` is true if the slot can get a new task now.
 fn progress<'a>(rollout: &Rollout<'_>, one: &Settled<'a>, is_open: bool) -> Progress<'a> {
     let Rollout { view, service, .. } = *rollout;
-    let is_placeable = || unplaceable(view.state, service, view.now).is_none();
     // From then on, the slot is left to its restart policy.
     let has_exited = || {
         let is_withdrawn = |task| versions::held_withdrawn_version(view.state, task);
@@ -233,14 +234,16 @@ fn progress<'a>(rollout: &Rollout<'_>, one: &Settled<'a>, is_open: bool) -> Prog
             // With start-first, old tasks can occupy the only place where the new one fits. As in
             // swarmkit, another change to the service resolves that by stopping the old task first.
             (TaskState::Pending, _)
-                if stale.is_some() && created_at(task) < rollout.started_at && is_placeable() =>
+                if stale.is_some()
+                    && created_at(task) < rollout.started_at
+                    && rollout.is_placeable() =>
             {
                 stale
                     .filter(|_| is_open)
                     .map_or(Progress::Done, Progress::Stale)
             }
             (TaskState::Pending, TaskOrigin::Vacancy) => Progress::Done,
-            (TaskState::Pending, TaskOrigin::UpdateOfPending) if is_placeable() => {
+            (TaskState::Pending, TaskOrigin::UpdateOfPending) if rollout.is_placeable() => {
                 Progress::Unplaced
             }
             _ => Progress::UnderWay,

@@ -2,7 +2,7 @@
 //!
 //! Waiting tasks are grouped by service and spec, oldest group first. The scheduler finds the
 //! eligible nodes once per group and spreads the group's tasks across them. If no node is eligible,
-//! it records the reason in the task's status.
+//! it records the reason in the task's status. Each service has its own limit on changes.
 
 mod addresses;
 pub(super) mod constraint;
@@ -26,7 +26,7 @@ use self::{
 };
 use super::{
     build_task,
-    changes::Changes,
+    changes::{Changes, join_turns},
     check_outgoing_task,
     task::{Place, created_at},
 };
@@ -39,28 +39,31 @@ use crate::{
     observed_state, timestamp,
 };
 
+/// The changes for each service that has waiting tasks, by service ID.
+type Turns<'a> = BTreeMap<&'a str, Changes>;
+
 /// Finds a node for every waiting task. Each task becomes ASSIGNED, or stays PENDING with the
 /// reason in its status. A task that is unsafe to send to any node is REJECTED.
 pub fn schedule(state: &State, now: OffsetDateTime) -> Vec<TaskChange> {
-    let mut changes = Changes::default();
-    let groups = waiting_task_groups(state, now, &mut changes);
+    let services = state.task_index.waiting.keys();
+    let mut turns: Turns<'_> = (services.map(|id| (id, Changes::for_service(state, id)))).collect();
+    let groups = waiting_task_groups(state, now, &mut turns);
     if groups.is_empty() {
-        return changes.into_list();
+        return join_turns(turns.into_values());
     }
     let mut fleet = Fleet::new(state, &groups, now);
     let mut addresses = Addresses::new(state);
     for tasks in groups {
-        if !changes.has_capacity() {
-            break;
-        }
-        match tasks.first() {
-            Some(task) if task.node_id.is_empty() => {
-                place_group(state, &tasks, &mut fleet, &mut addresses, now, &mut changes);
-            }
-            _ => confirm_group(state, &tasks, &mut fleet, &mut addresses, now, &mut changes),
+        let Some(changes) = turns.get_mut(&*tasks[0].service_id) else {
+            continue;
+        };
+        if tasks[0].node_id.is_empty() {
+            place_group(state, &tasks, &mut fleet, &mut addresses, now, changes);
+        } else {
+            confirm_group(state, &tasks, &mut fleet, &mut addresses, now, changes);
         }
     }
-    changes.into_list()
+    join_turns(turns.into_values())
 }
 
 /// Returns the reason why no node could currently run a task of `service`, worded as in a pending
@@ -104,13 +107,16 @@ fn has_desired_tasks(service: &Service) -> bool {
 fn waiting_task_groups<'a>(
     state: &'a State,
     now: OffsetDateTime,
-    changes: &mut Changes,
+    turns: &mut Turns<'_>,
 ) -> Vec<Vec<&'a Task>> {
     let mut groups: BTreeMap<_, Vec<&Task>> = BTreeMap::new();
     let waiting = &state.task_index.waiting;
-    for task in waiting.keys().flat_map(|id| waiting.get(id)) {
+    let services: Vec<_> = turns.keys().copied().collect();
+    for task in services.into_iter().flat_map(|id| waiting.get(id)) {
         if let Err(fault) = check_outgoing_task(task) {
-            if changes.has_capacity() {
+            if let Some(changes) = turns.get_mut(&*task.service_id)
+                && changes.has_capacity()
+            {
                 changes.set_status(task, rejected(fault.to_string(), now));
             }
             continue;
@@ -128,7 +134,7 @@ fn waiting_task_groups<'a>(
     // If an update frees a node by stopping a task, that task's replacement gets the node.
     let priority = |task: &Task| (task.origin() != TaskOrigin::Update, created_at(task));
     for tasks in &mut groups {
-        tasks.sort_by_key(|task| (priority(task), task.slot));
+        tasks.sort_by_cached_key(|task| (priority(task), task.slot));
     }
     groups.sort_by_key(|tasks| tasks.first().map(|task| priority(task)));
     groups
@@ -166,7 +172,7 @@ fn place_group<'a>(
         spread.add(load, position, &first.service_id, &descriptors);
     }
     let networks = addresses.networks_of(first);
-    let mut full = None;
+    let (mut full, mut known_reason) = (None, None);
     for task in tasks {
         if !changes.has_capacity() {
             return;
@@ -185,7 +191,9 @@ fn place_group<'a>(
             true
         };
         if !spread.place(&mut fleet.loads, &task.service_id, &mut take) {
-            let reason = full.clone().unwrap_or_else(|| explain(&unfit, &needs));
+            // No node is left, so the remaining tasks have the same reason.
+            let reason = known_reason
+                .get_or_insert_with(|| full.clone().unwrap_or_else(|| explain(&unfit, &needs)));
             set_wait_reason(task, reason, now, changes);
         }
     }
@@ -220,7 +228,7 @@ fn confirm_group<'a>(
         let networks = addresses.networks_of(task);
         let reason = unfit.or_else(|| addresses.take(&networks, load.node).err());
         match reason {
-            Some(reason) => set_wait_reason(task, reason, now, changes),
+            Some(reason) => set_wait_reason(task, &reason, now, changes),
             None => assign_to(task, load, now, changes),
         }
     }
@@ -233,11 +241,11 @@ fn assign_to<'a>(task: &'a Task, load: &mut Load<'a>, now: OffsetDateTime, chang
 }
 
 /// Records why a task is pending, unless the reason is unchanged.
-fn set_wait_reason(task: &Task, reason: String, now: OffsetDateTime, changes: &mut Changes) {
+fn set_wait_reason(task: &Task, reason: &str, now: OffsetDateTime, changes: &mut Changes) {
     let is_known = observed_state(task) == TaskState::Pending && task.status().err == reason;
     if !is_known {
         let message = "pending task scheduling".to_owned();
-        let status = status(TaskState::Pending, message, reason, now);
+        let status = status(TaskState::Pending, message, reason.to_owned(), now);
         changes.set_status(task, status);
     }
 }

@@ -4,7 +4,7 @@
 //! where the last one stopped. A trial passes only if the task's node is in contact after the
 //! monitoring period, because otherwise it couldn't have reported a failure.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use time::{Duration, OffsetDateTime};
 use waxseal_secrets::{Kind, OnFailure};
@@ -192,10 +192,11 @@ impl<'a> ServiceView<'a> {
         let version = self.version_on_trial(object)?;
         let is_new = |task: &Task| Some(created_at(task)) >= version.began();
         let is_ended = |task: &Task| is_final(task) || !is_wanted(task);
+        let mut is_unplaceable = self.unplaceable_tasks();
         // If the trial's replica couldn't run, another one's replacement may not be able to either.
         let has_lost_replica = self.current_attempts(object).any(|attempt| {
             outcome(attempt.task) == Outcome::Lost && attempt.evidence() == Evidence::Deferred
-                || is_new(attempt.task) && self.is_unplaceable(attempt.task)
+                || is_new(attempt.task) && is_unplaceable(attempt.task)
         });
         let may_replace = !has_lost_replica && !is_update_paused(self.state, self.service);
         let (mut trying, mut chosen, mut waiting) = (self.restarting(object), vec![], vec![]);
@@ -229,7 +230,7 @@ impl<'a> ServiceView<'a> {
         }
         let (stalled, trying): (Vec<_>, Vec<_>) = trying.into_iter().partition(|task| {
             (is_final(task) || is_new(task)) && self.streak_after(task, None).is_some()
-                || self.is_unplaceable(task)
+                || is_unplaceable(task)
         });
         let size = if self.overrides("parallelism", version) {
             self.rules.parallelism.unwrap_or(usize::MAX)
@@ -294,6 +295,26 @@ impl<'a> ServiceView<'a> {
     /// Returns true if no node can run a task, and none is about to.
     pub(super) fn is_unplaceable(&self, task: &Task) -> bool {
         lacks_node(task) && !matches!(obstacle(self.state, task), Obstacle::Transition)
+    }
+
+    /// Like [`ServiceView::is_unplaceable`], for many tasks. Each check reads all nodes, so it is
+    /// done once for all tasks that have the same spec and have never had a node in their slot.
+    fn unplaceable_tasks(&self) -> impl FnMut(&Task) -> bool {
+        let (mut used_slots, mut known) = (None, BTreeMap::new());
+        move |task| {
+            if !lacks_node(task) {
+                return false;
+            }
+            let used_slots = used_slots.get_or_insert_with(|| {
+                let placed = self.tasks().filter(|other| !other.node_id.is_empty());
+                BTreeSet::from_iter(placed.map(|other| other.slot))
+            });
+            if used_slots.contains(&task.slot) {
+                return self.is_unplaceable(task);
+            }
+            let spec = task.spec_version.map(|version| version.index);
+            *(known.entry(spec)).or_insert_with(|| self.is_unplaceable(task))
+        }
     }
 
     /// Returns true if a task was given any version that hasn't passed its trial.
