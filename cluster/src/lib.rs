@@ -63,6 +63,7 @@ pub use problem::{AffectedManager, ManagerProblem};
 pub use refusal::{Refusal, RefusalMessage};
 pub use state::{
     State,
+    activity::Watchlist,
     certificates::{
         CertificateStatus, Record, Revoked, SUPERSEDED_GRACE_SECS, SerialKey, serial_of,
     },

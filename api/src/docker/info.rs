@@ -12,7 +12,7 @@ use waxseal_cluster::objects;
 use crate::{
     cluster::{ClusterError, DaemonInfo, LocalNode, LocalNodeState, Store, WarningCode},
     docker::system::VERSION,
-    health::{Reach, Request, check},
+    health::{Reach, Request, check_due},
     http::{
         error::{ApiError, LOCKED},
         event_hub::Hub,
@@ -207,7 +207,8 @@ pub(crate) async fn info(
     }));
     warnings.extend(swarm.warnings.iter().map(|&text| text.to_owned()));
     if view.is_some() || !local.control_available {
-        let findings = check(&*api.node, &*api.store, &Request::new(Reach::Local)).await;
+        let request = Request::new(Reach::Local);
+        let findings = check_due(&*api.node, &*api.store, &request, &api.watchlist).await;
         // Docker's own text covers two managers.
         let summary = findings.summary().into_iter();
         let summary = summary.filter(|finding| finding.code != WarningCode::TwoManagers);

@@ -2,9 +2,10 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 use waxseal_cluster::{
-    State,
+    State, Watchlist,
     access::Grant,
     objects::{Actor, Node, NodeState},
     plan::LABEL_VERSION,
@@ -64,6 +65,17 @@ impl Request {
 
 /// Checks the health of the cluster, or of this node if it isn't a running manager.
 pub async fn check(node: &dyn NodeControl, store: &dyn Store, request: &Request) -> Findings {
+    check_due(node, store, request, &Mutex::default()).await
+}
+
+/// Like [`check`], for a request that is repeated. Healthy services are checked again only after
+/// they have changed. A watchlist must always be used with the same request.
+pub(crate) async fn check_due(
+    node: &dyn NodeControl,
+    store: &dyn Store,
+    request: &Request,
+    watchlist: &Mutex<Watchlist>,
+) -> Findings {
     let tested = if request.test_unlock {
         node.test_unlock().await
     } else {
@@ -118,10 +130,10 @@ pub async fn check(node: &dyn NodeControl, store: &dyn Store, request: &Request)
     let mut findings = None;
     if inputs.group.is_some() {
         store.with_applied_state(0, &mut |state| {
-            findings = Some(diagnose(&inputs, Some(state)));
+            findings = Some(diagnose(&inputs, Some(state), &mut watchlist.lock()));
         });
     }
-    findings.unwrap_or_else(|| diagnose(&inputs, None))
+    findings.unwrap_or_else(|| diagnose(&inputs, None, &mut Watchlist::default()))
 }
 
 /// Brings this manager's state up to date, and fetches the reports that only the leader has. Returns

@@ -12,10 +12,10 @@ use waxseal_cluster::{
     service_name, shell_word, task_name,
 };
 
-use super::{Inputs, Refine, finding, subject, time};
+use super::{Inputs, Refine, finding, subject, time, watch};
 
-pub(super) fn check(inputs: &Inputs, state: &State, findings: &mut Vec<Finding>) {
-    let services = state.services().filter(|service| !service.pending_delete);
+pub(super) fn check(inputs: &Inputs, state: &State, due: &[String], findings: &mut Vec<Finding>) {
+    let services = watch::services(state, due);
     findings.extend(services.filter_map(|service| unread(inputs, state, service)));
 }
 

@@ -25,6 +25,7 @@ mod sources;
 #[cfg(test)]
 mod tests;
 mod urgency;
+mod watch;
 
 use std::collections::BTreeMap;
 
@@ -34,7 +35,7 @@ use waxseal_api_types::{
     findings::{Coverage, Finding, Severity, Subject},
 };
 use waxseal_cluster::{
-    State,
+    State, Watchlist,
     access::{Grant, Scope},
     identity,
     objects::{Node, NodeReport, Role},
@@ -42,7 +43,7 @@ use waxseal_cluster::{
     trust::unlock_key::name_or_id,
 };
 
-pub(crate) use self::{catalog::next_steps, cluster::describe_exposure};
+pub(crate) use self::{catalog::next_steps, cluster::describe_exposure, gather::check_due};
 pub use self::{
     catalog::{Situation, finding, is_about_reporter, manager_warning},
     gather::{Reach, Request, check},
@@ -99,30 +100,36 @@ pub struct Findings {
 }
 
 /// Returns the findings that the client may see. `state` is `None` unless this node is a running
-/// manager.
-pub(crate) fn diagnose(inputs: &Inputs, state: Option<&State>) -> Findings {
+/// manager. Services that aren't due in `watchlist` are known to have no findings.
+pub(crate) fn diagnose(
+    inputs: &Inputs,
+    state: Option<&State>,
+    watchlist: &mut Watchlist,
+) -> Findings {
     // A removed manager's state is outdated, and advice based on it could harm the cluster.
     let state = state.filter(|_| !inputs.local.is_rejected);
     let mut own = local::findings(inputs, state);
     let mut all = Vec::new();
     if let Some(state) = state {
+        let due = watchlist.due(state, inputs.now);
         own.extend(expirations::authorities(inputs, state));
         absent::check(inputs, state, &mut all);
         nodes::check(inputs, state, &mut all);
         managers::check(inputs, state, &mut all);
         cluster::check(inputs, state, &mut all);
         networks::check(state, &mut all);
-        services::check(inputs, state, &mut all);
-        secrets::check(inputs, state, &mut all);
+        services::check(inputs, state, &due, &mut all);
+        secrets::check(inputs, state, &due, &mut all);
         sources::check(inputs, state, &mut all);
         certificates::check(inputs, state, &mut all);
-        identities::check(inputs, state, &mut all);
+        identities::check(inputs, state, &due, &mut all);
         expirations::check(inputs, state, &mut all);
         all.extend(audit::short_history(inputs, state));
         all.extend(data_limit::check(state));
         if inputs.request.production {
             production::check(inputs, state, &mut all);
         }
+        watch::rest_healthy(state, &due, &all, watchlist);
     } else {
         all.extend(nodes::own_clock(inputs));
         all.extend(production::unchecked(inputs));

@@ -31,7 +31,7 @@ struct Versioned<'a> {
     tasks: Vec<&'a Task>,
 }
 
-pub(super) fn check(inputs: &Inputs, state: &State, findings: &mut Vec<Finding>) {
+pub(super) fn check(inputs: &Inputs, state: &State, due: &[String], findings: &mut Vec<Finding>) {
     for id in state.versioned() {
         if let Some(object) = Versioned::find(inputs, state, id) {
             let found = [
@@ -47,7 +47,7 @@ pub(super) fn check(inputs: &Inputs, state: &State, findings: &mut Vec<Finding>)
             );
         }
     }
-    newer_data(state, findings);
+    newer_data(state, due, findings);
     kept_values(state, findings);
 }
 
@@ -223,8 +223,9 @@ pub(super) fn roll_back(finding: Finding, kind: Kind, name: &str) -> Finding {
 }
 
 /// Reports each object whose latest data may exist only in a task.
-fn newer_data(state: &State, findings: &mut Vec<Finding>) {
-    let live = state.tasks().filter(|task| !is_final(task));
+fn newer_data(state: &State, due: &[String], findings: &mut Vec<Finding>) {
+    let tasks = due.iter().flat_map(|id| state.tasks_of_service(id));
+    let live = tasks.filter(|task| !is_final(task));
     let blockers = live.flat_map(|task| state.versions().overwrite_blockers(task));
     let newer = blockers.filter(|(.., blocker)| *blocker == OverwriteBlocker::Newer);
     let objects: BTreeSet<_> = newer.map(|(object, _)| object).collect();

@@ -1,5 +1,7 @@
 //! Tests the findings that are too expensive to produce with real processes, and who sees what.
 
+mod watch;
+
 use std::{collections::BTreeMap, sync::Arc};
 
 use serde_json::json;
@@ -9,7 +11,7 @@ use waxseal_api_types::{
     findings::{Finding, Severity},
 };
 use waxseal_cluster::{
-    AffectedManager, ManagerProblem,
+    AffectedManager, ManagerProblem, Watchlist,
     access::{Grant, Scope},
     identity,
     objects::{
@@ -58,6 +60,10 @@ impl World {
     }
 
     fn findings(&self, grant: Grant) -> Vec<Finding> {
+        self.findings_in(grant, &mut Watchlist::default())
+    }
+
+    fn findings_in(&self, grant: Grant, watchlist: &mut Watchlist) -> Vec<Finding> {
         let problem = |code: &String| NodeProblem {
             code: code.clone(),
             message: TEXT.to_owned(),
@@ -93,7 +99,9 @@ impl World {
             }),
             probes: None,
         };
-        let findings = self.cluster.look(|state| diagnose(&inputs, Some(state)));
+        let findings = self
+            .cluster
+            .look(|state| diagnose(&inputs, Some(state), watchlist));
         findings.into_list()
     }
 

@@ -8,9 +8,10 @@ use std::{
 
 use bytes::Bytes;
 use futures::FutureExt;
+use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit, watch};
 use waxseal_cluster::{
-    Applied, Lookup, Refusal, State,
+    Applied, Lookup, Refusal, State, Watchlist,
     access::{Owned, Scope},
     objects::{Actor, Cluster as ClusterObject, command::Op},
 };
@@ -59,6 +60,8 @@ pub(crate) struct Api {
     pub(crate) backups: SentBackups,
     /// The OpenAPI document, which is built on first use because few clients need it.
     pub(crate) openapi: LazyLock<Bytes>,
+    /// The services that `docker info` and the health endpoint must check.
+    pub(crate) watchlist: Mutex<Watchlist>,
     bodies: Semaphore,
     pending_data: PendingData,
     readers: StreamLimit,
@@ -75,6 +78,7 @@ impl Api {
             openapi: LazyLock::new(openapi),
             hub: Hub::default(),
             backups: SentBackups::default(),
+            watchlist: Mutex::default(),
             bodies: Semaphore::new(BODY_BUDGET_KIB),
             pending_data: PendingData::default(),
             readers: StreamLimit::new(MAX_READERS),

@@ -10,7 +10,7 @@ use waxseal_api_types::{Warning, status::Health};
 
 use crate::{
     cluster::{ClusterError, LocalNode, LocalNodeState, NodeControl},
-    health::{Reach, Request, check},
+    health::{Reach, Request, check_due},
     http::{
         error::{ApiError, LOCKED, Problem, problem},
         respond,
@@ -50,7 +50,8 @@ impl Cause {
 }
 
 async fn healthz(State(api): State<ApiState>) -> Result<Response, Problem> {
-    let findings = check(&*api.node, &*api.store, &Request::new(Reach::Local)).await;
+    let request = Request::new(Reach::Local);
+    let findings = check_due(&*api.node, &*api.store, &request, &api.watchlist).await;
     let mut local = api.node.local();
     let warnings = std::mem::take(&mut local.warnings);
     let mut health = Health {

@@ -72,6 +72,7 @@ impl State {
         let manager_token = self.next_manager_token(&lost, &token_secret)?;
         let entries = Entries::describe(self, &actor, &op).map(|it| it.with_lost_tokens(&lost));
         let watch = self.watch_keys(&op);
+        self.record_activity(&op);
         let mut effect = self.dispatch(op, &actor, &stamp)?;
         (effect.changes).extend(self.invalidate_tokens(&lost, manager_token, &stamp));
         if effect.changes.iter().any(distrusts_manager) {

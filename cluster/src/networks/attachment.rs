@@ -96,9 +96,8 @@ impl State {
         if given.is_empty() {
             return None;
         }
-        let mut new = node.clone();
-        new.addresses.extend(given);
-        Some(self.set_node(&node.id, Some(new)))
+        let addresses = [&node.addresses[..], &given].concat();
+        Some(self.set_node_addresses(node, addresses))
     }
 
     /// Gives a new node its address in the ingress network, because engines set up that network
@@ -141,14 +140,13 @@ impl State {
             .filter(|id| self.address_book.ingress.as_deref() != Some(*id))
             .filter(|id| !self.address_book.has_tasks(id, &task.node_id))
             .collect();
-        let node = self.nodes.get(&task.node_id)?;
-        if !ended.iter().any(|id| has_address(node, id)) {
+        let node = Arc::clone(self.nodes.get(&task.node_id)?);
+        if !ended.iter().any(|id| has_address(&node, id)) {
             return None;
         }
-        let mut new = Node::clone(node);
-        new.addresses
-            .retain(|address| !ended.contains(&address.network_id.as_str()));
-        Some(self.set_node(&task.node_id, Some(new)))
+        let mut addresses = node.addresses.clone();
+        addresses.retain(|address| !ended.contains(&address.network_id.as_str()));
+        Some(self.set_node_addresses(&node, addresses))
     }
 
     /// Releases every node's address in a network.

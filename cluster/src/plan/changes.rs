@@ -102,7 +102,11 @@ impl Changes {
         self.extra = 0;
     }
 
-    pub(super) fn len(&self) -> usize {
+    pub(super) fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+
+    fn len(&self) -> usize {
         self.existing.len() + self.created.len()
     }
 

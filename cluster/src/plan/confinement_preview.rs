@@ -128,7 +128,7 @@ impl Facts {
             cipher: _, cluster: _, nodes: _, bans: _, certificates: _, join_tokens: _, identity: _,
             earlier_versions: _, usage: _, lifetimes: _,
             // Every command can change these.
-            version: _, last_time: _, audit: _, last_uses: _,
+            version: _, last_time: _, audit: _, last_uses: _, activity: _,
             // These are derived from objects that have facts.
             versioned: _, networks: _, outgoing_networks: _, removed_networks: _, reserving: _,
             secret_names: _, config_names: _, service_names: _, hostnames: _, node_keys: _,

@@ -3,7 +3,7 @@
 use time::Duration;
 
 use super::{
-    MAX_CHANGES, MAX_REPLICAS, into_commands, schedule,
+    MAX_CHANGES, MAX_REPLICAS, into_commands,
     testing::{World, container, replicated, task_spec},
 };
 use crate::{
@@ -48,13 +48,13 @@ fn round(world: &mut World) {
             world.apply(Op::ChangeTasks(command));
         }
     };
-    for op in super::plan_versions(&world.state, &|_| None, world.now).ops {
+    for op in world.plan_versions(&|_| None).ops {
         world.apply(op);
     }
     let mut planned = world.plan();
     propose(world, std::mem::take(&mut planned.changes));
     world.carry_out(planned);
-    let placed = schedule(&world.state, world.now);
+    let placed = world.schedule();
     propose(world, placed);
 }
 

@@ -17,6 +17,10 @@
 //!
 //! Plans keep no state of their own. Each run returns a bounded number of changes for each service.
 //! Once those are applied, later runs return the rest, until nothing is left.
+//!
+//! The leader calls [`orchestrate_due`], [`plan_versions_due`], and [`schedule_due`], each with its
+//! own [`Watchlist`](crate::Watchlist). They give the same results, but skip the services that had
+//! nothing to do and haven't changed since.
 
 mod changes;
 mod confinement_preview;
@@ -58,7 +62,9 @@ pub use nodes::{
     Heartbeat, MISSED_PERIODS, NodesPlan, PERIOD_SPREAD, check_nodes, heartbeat_period,
     is_rejected_join,
 };
-pub use orchestrator::{MAX_REPLICAS, Planned, TaskListing, orchestrate, rollback_blocker};
+pub use orchestrator::{
+    MAX_REPLICAS, Planned, TaskListing, orchestrate, orchestrate_due, rollback_blocker,
+};
 pub use outcome::{Outcome, may_have_been_unhealthy, outcome, task_error, was_interrupted};
 pub use outgoing::{OutgoingFault, check_outgoing_networks, check_outgoing_task};
 pub use roles::{
@@ -69,7 +75,7 @@ pub use scheduler::{
     constraint::{Constraint, ConstraintError, Operator, parse_constraints, satisfies_all},
     filter::breaks_native_policy,
     obstacle::{Obstacle, obstacle_on_available_nodes, service_obstacle},
-    schedule, unplaceable,
+    schedule, schedule_due, unplaceable,
 };
 pub use shortfall::{
     Shortfall, ShortfallCause, has_only_finished, has_working_previous_spec, is_fully_updated,
@@ -80,7 +86,7 @@ pub use versions::{
     Contact, Contacts, DeliveryState, Exclusion, RestartBlocker, RolloutStatus, VersionPlan,
     check_version_labels, delivery_state, exclusion, has_health_check, held_withdrawn_version,
     image_check_problem, is_exempt, is_replaced, monitoring_left, pending_rejection, plan_versions,
-    reported_update_status, restart_blocker, rollout_status, unverified_tasks,
+    plan_versions_due, reported_update_status, restart_blocker, rollout_status, unverified_tasks,
 };
 
 pub use crate::{

@@ -1,13 +1,16 @@
 //! A small test cluster with a state, a manual clock, sequential IDs, and nodes that run their
 //! tasks.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{cell::RefCell, collections::BTreeMap, sync::Arc};
 
 use time::{Duration, OffsetDateTime};
 
-use super::{Planned, orchestrate, schedule};
+use super::{
+    Contacts, Planned, VersionPlan, orchestrate, orchestrate_due, plan_versions, plan_versions_due,
+    schedule, schedule_due, scheduler::load::assert_fleets_are_complete,
+};
 use crate::{
-    Applied, FEATURE_LEVEL, PlainCipher, Refusal, State,
+    Applied, FEATURE_LEVEL, PlainCipher, Refusal, State, Watchlist,
     objects::{
         Actor, Annotations, Bootstrap, ChangeTasks, Cluster, ClusterSpec, Command, ContainerSpec,
         CreateNode, CreateService, EngineDescription, GlobalJob, GlobalService, Membership, Node,
@@ -26,6 +29,8 @@ pub(super) struct World {
     pub(super) state: State,
     pub(super) now: OffsetDateTime,
     ids: u64,
+    /// For the orchestrator, the scheduler, and versions. Each plan is compared with a full one.
+    watchlists: [RefCell<Watchlist>; 3],
 }
 
 impl World {
@@ -35,6 +40,7 @@ impl World {
             state: State::new(Arc::new(PlainCipher)),
             now: OffsetDateTime::from_unix_timestamp(1_700_000_000).unwrap(),
             ids: 0,
+            watchlists: Default::default(),
         };
         world.apply(Op::Bootstrap(Box::new(Bootstrap {
             cluster: Some(Cluster {
@@ -175,11 +181,44 @@ impl World {
 
     /// Plans once, without applying the changes.
     pub(super) fn plan(&mut self) -> Planned {
-        let (state, ids) = (&self.state, &mut self.ids);
-        orchestrate(state, self.now, &mut || {
+        let next = |ids: &mut u64| {
             *ids += 1;
             format!("id{ids:06}")
-        })
+        };
+        let (state, mut ids) = (&self.state, self.ids);
+        let full = orchestrate(state, self.now, &mut || next(&mut ids));
+        let watchlist = self.watchlists[0].get_mut();
+        let due = orchestrate_due(state, watchlist, self.now, &mut || next(&mut self.ids));
+        assert_eq!(
+            (&due.changes, &due.service_updates, due.wake_at),
+            (&full.changes, &full.service_updates, full.wake_at)
+        );
+        due
+    }
+
+    /// Schedules once, without applying the changes.
+    pub(super) fn schedule(&self) -> Vec<TaskChange> {
+        assert_fleets_are_complete(&self.state, self.now);
+        let due = schedule_due(&self.state, &mut self.watchlists[1].borrow_mut(), self.now);
+        assert_eq!(due, schedule(&self.state, self.now));
+        due
+    }
+
+    /// Plans versions once, without applying the changes.
+    pub(super) fn plan_versions(&self, contacts: Contacts<'_>) -> VersionPlan {
+        let full = plan_versions(&self.state, contacts, self.now);
+        let watchlist = &mut self.watchlists[2].borrow_mut();
+        let due = plan_versions_due(&self.state, watchlist, contacts, self.now);
+        assert_eq!(
+            (&due.ops, due.lookups.len(), due.wake_at, &due.heartbeats),
+            (
+                &full.ops,
+                full.lookups.len(),
+                full.wake_at,
+                &full.heartbeats
+            )
+        );
+        due
     }
 
     /// Applies plans until they produce no changes, and returns the next wake-up time.
@@ -204,7 +243,7 @@ impl World {
                     completed.push(id.clone());
                 }
             }
-            let placed = schedule(&self.state, self.now);
+            let placed = self.schedule();
             let asks = !planned.changes.is_empty() || !planned.service_updates.is_empty();
             if !asks && placed.is_empty() {
                 return planned.wake_at;

@@ -4,6 +4,7 @@
 //! resolves names and ID prefixes.
 
 pub(crate) mod access;
+pub(crate) mod activity;
 pub(crate) mod address_book;
 pub(crate) mod audit;
 pub(crate) mod certificates;
@@ -45,6 +46,7 @@ use crate::{
     },
     state::{
         access::AccessTables,
+        activity::Activity,
         address_book::{AddressBook, SubnetUsage},
         audit::Log,
         certificates::{Certificates, Record, removed_nodes::Bans, serial_of},
@@ -100,6 +102,7 @@ pub struct State {
     /// Nodes by the digest of the key in their latest certificate request.
     pub(crate) node_keys: Groups,
     pub(crate) task_index: TaskIndex,
+    pub(crate) activity: Activity,
     pub(crate) secret_users: Users,
     pub(crate) config_users: Users,
     pub(crate) last_uses: LastUses,
@@ -143,6 +146,7 @@ impl State {
             hostnames: Groups::default(),
             node_keys: Groups::default(),
             task_index: TaskIndex::default(),
+            activity: Activity::default(),
             secret_users: Users::default(),
             config_users: Users::default(),
             last_uses: LastUses::new(),

@@ -24,12 +24,31 @@ use crate::{
 /// caller must have checked that the name is available.
 impl State {
     pub(crate) fn set_cluster(&mut self, new: Cluster) -> Change {
+        self.touch_all_services();
         let new = Some(Arc::new(new));
         let old = std::mem::replace(&mut self.cluster, new.clone());
         Change::Cluster { old, new }
     }
 
     pub(crate) fn set_node(&mut self, id: &str, new: Option<Node>) -> Change {
+        self.touch_all_services();
+        self.replace_node(id, new)
+    }
+
+    /// Replaces a node's addresses in overlay networks, which come and go with its tasks.
+    pub(crate) fn set_node_addresses(
+        &mut self,
+        old: &Node,
+        addresses: Vec<NetworkAddress>,
+    ) -> Change {
+        let new = Node {
+            addresses,
+            ..old.clone()
+        };
+        self.replace_node(&old.id, Some(new))
+    }
+
+    fn replace_node(&mut self, id: &str, new: Option<Node>) -> Change {
         let (old, new) = replace(&mut self.nodes, id, new);
         self.usage.set_node(id, new.as_deref());
         let hostname = |node: &Option<Arc<Node>>| {
@@ -116,6 +135,7 @@ impl State {
     /// Records whether a secret or config has a history. `None` means that the object was removed.
     fn index_payload(&mut self, kind: Kind, id: &str, has_history: Option<bool>) {
         let key = (kind, id.to_owned());
+        self.touch_all_services();
         self.lifetimes.forget(id);
         if has_history.is_none() {
             self.earlier_versions.forget(id);
@@ -130,6 +150,7 @@ impl State {
 
     pub(crate) fn set_service(&mut self, id: &str, new: Option<Service>) -> Change {
         let (old, new) = replace(&mut self.services, id, new);
+        self.touch_service(id);
         self.service_names.shift(&old, &new, names::service_name);
         let (before, after) = (old.as_deref(), new.as_deref());
         let addresses = |service: Option<&Service>| service.map_or(Vec::new(), vip_addresses);
@@ -162,6 +183,9 @@ impl State {
         let (old, new) = replace(&mut self.tasks, id, new);
         let (before, after) = (old.as_deref(), new.as_deref());
         self.task_index.shift(old.as_ref(), new.as_ref());
+        if let Some(task) = after.or(before) {
+            self.touch_service(&task.service_id);
+        }
         self.shift_task_users(id, before, after);
         self.shift_task_addresses(before, after);
         // A task that is created already terminated never uses its credentials, so drop them.
@@ -174,6 +198,7 @@ impl State {
     /// Adds, replaces, or removes a network. A network that is marked as removed is kept only for
     /// its stopping tasks, and everything else treats it as deleted.
     pub(crate) fn set_network(&mut self, id: &str, new: Option<Network>) -> Option<Change> {
+        self.touch_all_services();
         let (old, new) = replace(&mut self.networks, id, new);
         match &new {
             Some(network) => {
@@ -240,7 +265,7 @@ impl State {
 
     /// A task uses the objects that it refers to until it terminates. Its spec never changes.
     fn shift_task_users(&mut self, id: &str, before: Option<&Task>, after: Option<&Task>) {
-        let (before, after) = (live_spec(before), live_spec(after));
+        let (before, after) = (before.and_then(live_spec), after.and_then(live_spec));
         if before.is_some() != after.is_some() {
             self.shift_users(
                 &User::Task(id.to_owned()),
@@ -290,8 +315,9 @@ fn ports_of(service: Option<&Service>) -> &[PortConfig] {
 /// Returns a task's spec if the task still counts as using its secrets and configs. A task that is
 /// marked for removal doesn't count: its node can stop it without them, and `docker stack rm`
 /// removes secrets right after services.
-fn live_spec(task: Option<&Task>) -> Option<&TaskSpec> {
-    task.filter(|task| !references::is_final(task) && task.desired_state() < TaskState::Remove)?
+pub(crate) fn live_spec(task: &Task) -> Option<&TaskSpec> {
+    Some(task)
+        .filter(|task| !references::is_final(task) && task.desired_state() < TaskState::Remove)?
         .spec
         .as_deref()
 }

@@ -50,9 +50,22 @@ impl Versions<'_> {
         if !users.any(|user| self.state.still_needs(user, object)) {
             return Vec::new();
         }
-        let mut versions = self.versions_in_use(object);
-        versions.insert(self.state.current_version(object));
         let with_lifetime = |version| Some((version, self.lifetime(object, version)?));
+        let current = self.state.current_version(object);
+        // Most objects never had a certificate, so there is no need to read their tasks.
+        let stored = self
+            .state
+            .history(object)
+            .into_iter()
+            .flat_map(|it| &it.versions);
+        let mut stored = [current]
+            .into_iter()
+            .chain(stored.map(|version| version.number));
+        if stored.all(|version| with_lifetime(version).is_none()) {
+            return Vec::new();
+        }
+        let mut versions = self.versions_in_use(object);
+        versions.insert(current);
         versions.into_iter().filter_map(with_lifetime).collect()
     }
 }

@@ -24,7 +24,7 @@ use waxseal_cluster::{
     service_name, shell_word, variables,
 };
 
-use super::{Inputs, Refine, finding, secrets::roll_back, subject, urgency::STEP_TIME};
+use super::{Inputs, Refine, finding, secrets::roll_back, subject, urgency::STEP_TIME, watch};
 
 /// The port on which engines exchange network information.
 const GOSSIP_PORT: u32 = 7946;
@@ -32,9 +32,9 @@ const GOSSIP_PORT: u32 = 7946;
 const GATE_PORT: u32 = 237;
 const DEFAULT_DATA_PATH_PORT: u32 = 4789;
 
-pub(super) fn check(inputs: &Inputs, state: &State, findings: &mut Vec<Finding>) {
+pub(super) fn check(inputs: &Inputs, state: &State, due: &[String], findings: &mut Vec<Finding>) {
     let reserved = cluster_ports(state);
-    let services = state.services().filter(|service| !service.pending_delete);
+    let services = watch::services(state, due);
     for service in services.filter(|service| inputs.scope().sees::<Service>(state, service)) {
         let name = service_name(service);
         let missing = match shortfall(state, service, inputs.now) {

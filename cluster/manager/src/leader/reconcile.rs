@@ -8,7 +8,7 @@ use std::{
 use time::OffsetDateTime;
 use tokio::sync::Notify;
 use waxseal_cluster::{
-    Change,
+    Change, Watchlist,
     objects::{
         NodeObservation, NodeState, ObserveNodes, ReturnReservations, TaskChange, command::Op,
     },
@@ -43,15 +43,25 @@ pub(crate) struct Reconciler {
     images: Arc<Images>,
     /// The reading of `awake_clock` when this manager became the leader.
     serving_since: Duration,
-    last_certificate_check: Instant,
+    last_full_check: Instant,
+    watchlists: Watchlists,
     lost_renewals: LostRenewals,
     /// Duration of the last step's final round, or zero unless that round found nothing to do.
     idle_round_time: Duration,
 }
 
+/// The services that each plan must read in the next round.
+#[derive(Default)]
+struct Watchlists {
+    versions: Watchlist,
+    tasks: Watchlist,
+    placement: Watchlist,
+}
+
 impl LeaderLoop for Reconciler {
     const NAME: &'static str = "scheduling and updating tasks";
-    // Planning reads every node and task, so the pause limits the cost of a flood of reports.
+    // Planning reads every node, and all tasks of each service that changed, so
+    // the pause limits the cost of a flood of reports.
     const PACING: Pacing = Pacing {
         pause_factor: 32,
         max_pause: Duration::from_millis(200),
@@ -77,10 +87,12 @@ impl LeaderLoop for Reconciler {
 
     /// Plans until nothing is left to change.
     async fn step(&mut self) -> Result<Duration, StepError> {
-        if self.last_certificate_check.elapsed() >= MAX_INTERVAL {
+        if self.last_full_check.elapsed() >= MAX_INTERVAL {
             self.ca.move_to_new_certificates(&self.connections);
             self.lost_renewals.repeat(&self.core, &self.sessions).await;
-            self.last_certificate_check = Instant::now();
+            // If the clock is set back, a resting service's plan can change.
+            self.watchlists = Watchlists::default();
+            self.last_full_check = Instant::now();
         }
         self.idle_round_time = Duration::ZERO;
         let mut wake = MAX_INTERVAL;
@@ -128,7 +140,8 @@ impl Reconciler {
             ca,
             connections,
             images,
-            last_certificate_check: Instant::now(),
+            last_full_check: Instant::now(),
+            watchlists: Watchlists::default(),
             lost_renewals: LostRenewals::default(),
             idle_round_time: Duration::ZERO,
         }
@@ -182,11 +195,12 @@ impl Reconciler {
     }
 
     /// Rolls out new versions of secrets and configs to tasks.
-    async fn plan_versions(&self) -> Result<(bool, Duration), ProposeError> {
+    async fn plan_versions(&mut self) -> Result<(bool, Duration), ProposeError> {
         let now = self.core.clock.now();
         let contacts = |node_id: &str| self.sessions.for_node(node_id)?.contact();
         let plan = self.core.read(|state| {
-            let mut plan = plan::plan_versions(state, &contacts, now);
+            let watchlist = &mut self.watchlists.versions;
+            let mut plan = plan::plan_versions_due(state, watchlist, &contacts, now);
             plan.ops
                 .extend(self.images.resolve(state, &mut plan.lookups));
             plan
@@ -203,11 +217,11 @@ impl Reconciler {
         Ok((is_due, time_until(plan.wake_at, now)))
     }
 
-    async fn plan_services(&self) -> Result<(bool, Duration), StepError> {
+    async fn plan_services(&mut self) -> Result<(bool, Duration), StepError> {
         let now = self.core.clock.now();
         let mut random_failed = false;
         let plan = self.core.read(|state| {
-            plan::orchestrate(state, now, &mut || {
+            plan::orchestrate_due(state, &mut self.watchlists.tasks, now, &mut || {
                 random_id(getrandom::fill).unwrap_or_else(|_| {
                     random_failed = true;
                     String::new()
@@ -229,9 +243,12 @@ impl Reconciler {
         Ok((asked, wake))
     }
 
-    async fn plan_placement(&self) -> Result<(bool, Duration), ProposeError> {
+    async fn plan_placement(&mut self) -> Result<(bool, Duration), ProposeError> {
         let now = self.core.clock.now();
-        let mut changes = self.core.read(|state| plan::schedule(state, now));
+        let watchlist = &mut self.watchlists.placement;
+        let mut changes = self
+            .core
+            .read(|state| plan::schedule_due(state, watchlist, now));
         let is_waiting = self.withhold(&mut changes);
         let wake = if is_waiting {
             plan::FENCE_INTERVAL

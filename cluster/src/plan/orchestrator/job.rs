@@ -150,7 +150,7 @@ fn current_iteration_slots<'a>(
                 _ => draft.changes.want(task, TaskState::Remove),
             }
         }
-        reaper::trim_history(
+        let trim_at = reaper::trim_history(
             view.state,
             &slot.tasks,
             Vec::new(),
@@ -158,6 +158,9 @@ fn current_iteration_slots<'a>(
             view.now,
             &mut draft.changes,
         );
+        if let Some(at) = trim_at {
+            draft.wake(at);
+        }
     }
     slots_of(
         tasks().filter(|task| is_in_current_iteration(service, task)),

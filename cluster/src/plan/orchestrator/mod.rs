@@ -38,7 +38,7 @@ use super::{
     versions,
 };
 use crate::{
-    RELEASE_0_4_LEVEL, State, is_final,
+    RELEASE_0_4_LEVEL, State, Watchlist, is_final,
     objects::{
         Node, Service, Task, TaskChange, TaskOrigin, TaskState, command::Op, service_spec::Mode,
         tasks::is_attachment,
@@ -138,19 +138,42 @@ pub(super) fn has_ended(
 
 /// Plans the tasks of all services. `ids` must return a new object ID on each call.
 pub fn orchestrate(state: &State, now: OffsetDateTime, ids: &mut dyn FnMut() -> String) -> Planned {
+    orchestrate_due(state, &mut Watchlist::default(), now, ids)
+}
+
+/// Like [`orchestrate`], but reads only the services that are due.
+pub fn orchestrate_due(
+    state: &State,
+    watchlist: &mut Watchlist,
+    now: OffsetDateTime,
+    ids: &mut dyn FnMut() -> String,
+) -> Planned {
     let view = View { state, now };
     let (mut planned, mut turns) = (Planned::default(), Vec::new());
-    let services = state.services().map(|service| service.id.as_str());
-    for id in
-        std::collections::BTreeSet::from_iter(services.chain(state.task_index.by_service.keys()))
-    {
-        let mut draft = plan_service(&view, id, ids);
+    for id in watchlist.due(state, now) {
+        let mut draft = plan_service(&view, &id, ids);
+        if draft.changes.is_empty()
+            && draft.service_updates.is_empty()
+            && (state.service(&id)).is_none_or(|service| is_independent(&view, service))
+        {
+            watchlist.rest(&id, draft.wake_at);
+            continue;
+        }
         planned.wake_at = earlier(planned.wake_at, draft.wake_at);
         planned.service_updates.append(&mut draft.service_updates);
         turns.push(draft.changes);
     }
+    planned.wake_at = earlier(planned.wake_at, watchlist.next_wake(state));
     planned.changes = join_turns(turns);
     planned
+}
+
+/// Returns true if other services can't affect a service's plan. An update with waiting tasks
+/// depends on the resources that they leave.
+fn is_independent(view: &View<'_>, service: &Service) -> bool {
+    let has_waiting = view.state.task_index.waiting.count(&service.id) > 0;
+    !(has_waiting && Rollout::in_progress(view, service).is_some())
+        && versions::is_settled(view.state, service)
 }
 
 /// Plans one service's turn. A removed service gets turns for as long as it has tasks.

@@ -34,6 +34,18 @@ impl<'a> Addresses<'a> {
         self.state.task_overlays(task).collect()
     }
 
+    /// Returns true if other tasks can keep a task out of one of its networks, because they use up
+    /// its addresses, or keep a removed network on a node.
+    pub(super) fn are_contested(&self, task: &Task) -> bool {
+        let is_nearly_full = |id: &str| {
+            let planned = self.free.get(id).copied();
+            // A task needs at most two addresses: its own, and its node's.
+            planned.unwrap_or_else(|| self.state.address_book.free(id)) < 2
+        };
+        !self.state.removed_networks.is_empty()
+            || (self.state.task_overlays(task)).any(|network| is_nearly_full(&network.id))
+    }
+
     /// Reserves an address in each network for a task, and for its node if the node has none yet.
     ///
     /// # Errors

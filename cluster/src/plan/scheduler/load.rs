@@ -177,3 +177,26 @@ impl<'a> Fleet<'a> {
         self.index.get(node_id).copied()
     }
 }
+
+/// Checks that each service's fleet agrees with a fleet of all tasks, in all that matters to it.
+#[cfg(test)]
+pub(in crate::plan) fn assert_fleets_are_complete(state: &State, now: OffsetDateTime) {
+    let full = Fleet::with_tasks(state, state.tasks().map(AsRef::as_ref), now);
+    let waiting = &state.task_index.waiting;
+    for task in waiting.keys().filter_map(|id| waiting.get(id).next()) {
+        let (id, wanted) = (&task.service_id, task.spec().resources().reservations());
+        let facts = |load: &Load<'_>| {
+            let counts = (load.tasks, load.tasks_of(id), load.failures_of(id));
+            let fits = (load.has_resources(wanted), load.has_port_conflict(task));
+            (counts, fits, load.pick(wanted))
+        };
+        let fleet = Fleet::new(state, &[vec![&**task]], now);
+        assert!(
+            fleet
+                .loads
+                .iter()
+                .map(facts)
+                .eq(full.loads.iter().map(facts))
+        );
+    }
+}

@@ -7,14 +7,14 @@
 mod addresses;
 pub(super) mod constraint;
 pub(super) mod filter;
-mod load;
+pub(super) mod load;
 pub(super) mod obstacle;
 mod spread;
 
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use time::OffsetDateTime;
 
@@ -31,7 +31,7 @@ use super::{
     task::{Place, created_at},
 };
 use crate::{
-    State,
+    State, Watchlist,
     objects::{
         Service, Task, TaskChange, TaskOrigin, TaskState, TaskStatus, service_spec::Mode,
         tasks::claims_resources,
@@ -45,25 +45,62 @@ type Turns<'a> = BTreeMap<&'a str, Changes>;
 /// Finds a node for every waiting task. Each task becomes ASSIGNED, or stays PENDING with the
 /// reason in its status. A task that is unsafe to send to any node is REJECTED.
 pub fn schedule(state: &State, now: OffsetDateTime) -> Vec<TaskChange> {
-    let services = state.task_index.waiting.keys();
-    let mut turns: Turns<'_> = (services.map(|id| (id, Changes::for_service(state, id)))).collect();
+    schedule_due(state, &mut Watchlist::default(), now)
+}
+
+/// Like [`schedule`], but reads only the waiting tasks of the services that are due.
+pub fn schedule_due(
+    state: &State,
+    watchlist: &mut Watchlist,
+    now: OffsetDateTime,
+) -> Vec<TaskChange> {
+    let due = watchlist.due(state, now);
+    let waiting = due
+        .iter()
+        .filter(|id| state.task_index.waiting.count(id) > 0);
+    let mut turns: Turns<'_> =
+        (waiting.map(|id| (&**id, Changes::for_service(state, id)))).collect();
     let groups = waiting_task_groups(state, now, &mut turns);
-    if groups.is_empty() {
-        return join_turns(turns.into_values());
-    }
-    let mut fleet = Fleet::new(state, &groups, now);
-    let mut addresses = Addresses::new(state);
-    for tasks in groups {
-        let Some(changes) = turns.get_mut(&*tasks[0].service_id) else {
-            continue;
-        };
-        if tasks[0].node_id.is_empty() {
-            place_group(state, &tasks, &mut fleet, &mut addresses, now, changes);
-        } else {
-            confirm_group(state, &tasks, &mut fleet, &mut addresses, now, changes);
+    let competing = place_groups(state, &groups, now, &mut turns);
+    for id in due.iter().map(String::as_str) {
+        if turns.get(id).is_none_or(Changes::is_empty) && !competing.contains(id) {
+            watchlist.rest(id, None);
         }
     }
     join_turns(turns.into_values())
+}
+
+/// Places each group in order. Returns the IDs of the services whose result can change with other
+/// services' tasks, because they compete for resources, ports, or networks.
+fn place_groups<'a>(
+    state: &'a State,
+    groups: &[Vec<&'a Task>],
+    now: OffsetDateTime,
+    turns: &mut Turns<'_>,
+) -> BTreeSet<&'a str> {
+    let mut competing = BTreeSet::new();
+    if groups.is_empty() {
+        return competing;
+    }
+    let mut fleet = Fleet::new(state, groups, now);
+    let mut addresses = Addresses::new(state);
+    for tasks in groups {
+        let Some((&first, changes)) = tasks
+            .first()
+            .and_then(|first| Some((first, turns.get_mut(&*first.service_id)?)))
+        else {
+            continue;
+        };
+        if first.node_id.is_empty() {
+            place_group(state, tasks, &mut fleet, &mut addresses, now, changes);
+        } else {
+            confirm_group(state, tasks, &mut fleet, &mut addresses, now, changes);
+        }
+        if claims_resources(first) || addresses.are_contested(first) {
+            competing.insert(first.service_id.as_str());
+        }
+    }
+    competing
 }
 
 /// Returns the reason why no node could currently run a task of `service`, worded as in a pending

@@ -28,7 +28,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use time::OffsetDateTime;
 use waxseal_secrets::RolloutPolicy;
 
-use self::attempt::Attempt;
+use self::{attempt::Attempt, restart::may_need_restart};
 pub use self::{
     delivery_state::{DeliveryState, delivery_state, is_replaced},
     deploy::{reported_update_status, unverified_tasks},
@@ -53,15 +53,19 @@ use super::{
     times::{after, earlier, opt_date_time, to_signed_duration},
 };
 use crate::{
-    PayloadId, Refusal, State, is_final,
+    PayloadId, Refusal, State, Watchlist, is_final,
     objects::{
-        OrderVersions, Service, ServiceSpec, Task, TaskState, VersionRecord, command::Op,
-        references::payloads_of, tasks::is_wanted,
+        OrderVersions, Service, ServiceSpec, Task, TaskState, VersionRecord,
+        command::Op,
+        references::{payloads_of, task_specs},
+        tasks::is_wanted,
     },
-    observed_state, version_of,
+    observed_state,
+    state::store::live_spec,
+    version_of,
     versions::{
-        Choice, held_versions, is_confirmed, last_received_change, order_problem, parse_labels,
-        policy_of, report_of,
+        Choice, held_versions, is_confirmed, lacks_read, last_received_change, objects_of,
+        order_problem, parse_labels, policy_of, report_of,
     },
 };
 
@@ -95,12 +99,23 @@ pub fn check_version_labels(spec: &ServiceSpec) -> Result<(), Refusal> {
 
 /// Plans which tasks get new versions now.
 pub fn plan_versions(state: &State, contacts: Contacts<'_>, now: OffsetDateTime) -> VersionPlan {
-    let users = (state.versioned()).flat_map(|object| state.services_using(object));
-    let services: Vec<_> = ServiceView::from_ids(state, users).collect();
+    plan_versions_due(state, &mut Watchlist::default(), contacts, now)
+}
+
+/// Like [`plan_versions`], but reads only the services that are due or have a trial.
+pub fn plan_versions_due(
+    state: &State,
+    watchlist: &mut Watchlist,
+    contacts: Contacts<'_>,
+    now: OffsetDateTime,
+) -> VersionPlan {
+    let due = watchlist.due(state, now);
+    let views: Vec<_> = ServiceView::from_ids(state, due.iter().map(String::as_str)).collect();
+    let services: Vec<_> = views.iter().filter(|it| it.uses_versions()).collect();
     // Handle failures first, and one at a time, because each affects all services. Reject earlier
     // versions before current ones, so that a rollback doesn't land on a bad version.
     let mut plan = VersionPlan::default();
-    let all = || services.iter();
+    let all = || services.iter().copied();
     let change = (all().find_map(ServiceView::reject_earlier_versions))
         .or_else(|| all().find_map(ServiceView::reject_current_versions))
         .or_else(|| all().find_map(|view| view.retry_deployed_versions(now, &mut plan)));
@@ -111,16 +126,50 @@ pub fn plan_versions(state: &State, contacts: Contacts<'_>, now: OffsetDateTime)
     for service in &services {
         service.order_changes(now, &mut plan);
     }
-    for service in state.services().filter(|_| state.supports_safe_rollouts()) {
-        let view = ServiceView::new(state, service);
-        let is_urgent = |task: &Task| view.is_lookup_urgent(task, now);
-        plan_image_lookups(state, service, is_urgent, &mut plan);
+    let (mut busy, mut in_progress) = (BTreeSet::new(), BTreeSet::new());
+    for view in &views {
+        let before = (plan.ops.len(), plan.lookups.len());
+        if state.supports_safe_rollouts() {
+            let is_urgent = |task: &Task| view.is_lookup_urgent(task, now);
+            plan_image_lookups(state, view.service, is_urgent, &mut plan);
+        }
+        if !is_settled(state, view.service) || before != (plan.ops.len(), plan.lookups.len()) {
+            busy.insert(&view.service.id);
+            in_progress.extend(view.live_tasks().flat_map(objects_of));
+        }
     }
     for object in state.versioned() {
         trial::end_trials(state, object, contacts, now, &mut plan);
-        unread::mark_unread(state, object, contacts, now, &mut plan);
+        if in_progress.contains(&object) {
+            unread::mark_unread(state, object, contacts, now, &mut plan);
+        }
+    }
+    for id in due.iter().filter(|id| !busy.contains(id)) {
+        watchlist.rest(id, None);
     }
     plan
+}
+
+/// Returns true if no version is on its way to a service's tasks. Until the service, its tasks, or
+/// its files change, this module's decisions then don't depend on the time or on other services.
+pub(super) fn is_settled(state: &State, service: &Service) -> bool {
+    let is_task_settled = |task: &Task| {
+        let is_behind = || {
+            objects_of(task).any(|object| lacks_read(task, object.id))
+                || objects_of(task).next().is_some() && state.versions().needs_order(task)
+        };
+        is_final(task) || !(may_need_restart(task) || is_wanted(task) && is_behind())
+    };
+    let is_open = |object: PayloadId<'_>| {
+        state.history(object).is_some_and(|history| {
+            history.retriable_failure().is_some()
+                || (ServiceView::new(state, service).version_on_trial(object)).is_some()
+        })
+    };
+    let tasks = || state.tasks_of_service(&service.id).map(|task| &**task);
+    let objects = objects_of_service(service).chain(tasks().flat_map(objects_of));
+    tasks().all(is_task_settled)
+        && (state.versioned.is_empty() || !BTreeSet::from_iter(objects).into_iter().any(is_open))
 }
 
 /// Returns true if a paused update may resume: one of the service's secrets or configs changed more
@@ -185,6 +234,13 @@ impl<'a> ServiceView<'a> {
 
     fn uses(&self, object: PayloadId<'_>) -> bool {
         objects_of_service(self.service).any(|other| other == object)
+    }
+
+    /// Returns true if the service is among the users of a secret or config that has a history.
+    fn uses_versions(&self) -> bool {
+        let specs = task_specs(self.service).chain(self.tasks().filter_map(live_spec));
+        let mut objects = specs.flat_map(payloads_of);
+        !self.state.versioned.is_empty() && objects.any(|it| self.state.history(it).is_some())
     }
 
     fn tasks(&self) -> impl Iterator<Item = &'a Task> + use<'a> {

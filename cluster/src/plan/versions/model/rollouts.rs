@@ -24,7 +24,7 @@ use crate::{
     PayloadId, is_final,
     objects::{command::Op, tasks::is_wanted, version_change::Change, *},
     plan::{
-        Contact, delivery_state, monitoring_left, plan_versions, schedule,
+        Contact, delivery_state, monitoring_left,
         testing::{World, container, engine, engine_node},
     },
     sources::StoredValue,
@@ -240,7 +240,7 @@ impl Simulation {
                 silence: Duration::ZERO,
             })
         };
-        let plan = plan_versions(&self.world.state, &contacts, now);
+        let plan = self.world.plan_versions(&contacts);
         for op in plan.ops {
             self.world.apply(op);
         }
@@ -258,7 +258,7 @@ impl Simulation {
         }
         let planned = self.world.plan();
         self.world.carry_out(planned);
-        let changes = schedule(&self.world.state, now);
+        let changes = self.world.schedule();
         self.world.apply(Op::ChangeTasks(ChangeTasks { changes }));
         for (host, connected_at) in self.hosts.iter_mut().zip(self.connected_at) {
             if connected_at <= now {

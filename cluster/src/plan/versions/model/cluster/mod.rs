@@ -33,7 +33,7 @@ use crate::{
     },
     observed_state,
     plan::{
-        Contact, DeliveryState, VersionPlan, delivery_state, plan_versions, schedule,
+        Contact, DeliveryState, VersionPlan, delivery_state,
         task::{running_since, status_time},
         testing::{World, container, engine, native_node, task_spec},
     },
@@ -224,7 +224,7 @@ impl Simulation {
             length: Duration::MINUTE,
             silence: Duration::ZERO,
         });
-        plan_versions(&self.world.state, &|_| contact, self.world.now)
+        self.world.plan_versions(&|_| contact)
     }
 
     fn new_value(&mut self, bad: bool) -> String {
@@ -511,7 +511,7 @@ impl Simulation {
                 .replaced
                 .extend(replaced.map(|files| (task.id.clone(), files)));
         }
-        let changes = schedule(&self.world.state, self.world.now);
+        let changes = self.world.schedule();
         has_proposed |= !changes.is_empty();
         self.world.apply(Op::ChangeTasks(ChangeTasks { changes }));
         has_proposed
