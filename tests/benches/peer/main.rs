@@ -37,6 +37,12 @@
 //!   nodes), `stack` (deploying on overlay networks until all tasks run), `addresses` and
 //!   `failover-networks` (Waxseal with and without networks), and `contents` (delivering new secret
 //!   data to running tasks, Waxseal only).
+//! - `growth` compares the costs of some work and of ten times that work. It selects all of the
+//!   following parts. Each variable sets the smaller size.
+//!   - `growth-services` deploys, changes, and removes 100 services (`WAXSEAL_GROWTH_SERVICES`), and
+//!     runs `docker info`.
+//!   - `growth-tasks` creates 10,000 tasks (`WAXSEAL_GROWTH_TASKS`), with and without nodes.
+//!   - `growth-delivery` delivers a secret to 1,000 nodes (`WAXSEAL_GROWTH_NODES`).
 //! - `one-socket` compares a Docker Engine behind the Waxseal daemon with the engine's own socket.
 //! - `exec-output` does the same for a gigabyte of output from `docker exec`.
 //! - `first-container` times `swarm init` and `swarm join` until a container runs.
@@ -80,7 +86,7 @@ const ROUNDS: usize = 3;
 const MAX_ROUNDS: usize = 20;
 
 /// The parts that can be run individually.
-const PARTS: [&str; 40] = [
+const PARTS: [&str; 43] = [
     "floor",
     "secrets",
     "vault",
@@ -97,6 +103,9 @@ const PARTS: [&str; 40] = [
     "fleet-rotation",
     "fleet-quarantine",
     "scale",
+    "growth-services",
+    "growth-tasks",
+    "growth-delivery",
     "stack",
     "addresses",
     "failover-networks",
@@ -162,13 +171,13 @@ impl Plan {
     }
 
     fn select(&mut self, name: &str) -> Result<()> {
-        let is_named =
-            |part: &&str| *part == name || (name == "releases" && part.starts_with("releases-"));
+        let is_group = ["releases", "growth"].contains(&name);
+        let is_named = |part: &&str| *part == name || is_group && part.starts_with(name);
         let before = self.only.len();
         self.only.extend(PARTS.into_iter().filter(is_named));
         ensure!(
             self.only.len() > before,
-            "no part is called {name:?}; choose from {}, releases",
+            "no part is called {name:?}; choose from {}, releases, growth",
             PARTS.join(", ")
         );
         Ok(())
@@ -201,6 +210,9 @@ fn main() -> Result<()> {
 fn measure_part(scene: &Scene, part: &str, rounds: usize) -> Result<()> {
     if let Some(name) = part.strip_prefix("releases-") {
         return releases::compare(scene, name, rounds);
+    }
+    if let Some(name) = part.strip_prefix("growth-") {
+        return fleet::growth(scene, name, rounds);
     }
     match part {
         "floor" => machine::floor(scene, rounds),

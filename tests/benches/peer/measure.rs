@@ -102,6 +102,34 @@ pub(crate) fn cpu(pid: u32) -> Result<Duration> {
     Ok(TICK * (user + system))
 }
 
+/// The CPU time of each of a process's threads, which is more precise than [`cpu`].
+pub(crate) struct ThreadTimes(BTreeMap<OsString, Duration>);
+
+impl ThreadTimes {
+    pub(crate) fn read(pid: u32) -> Result<ThreadTimes> {
+        let mut times = BTreeMap::new();
+        for thread in fs::read_dir(format!("/proc/{pid}/task"))? {
+            let thread = thread?;
+            // The thread may have exited.
+            let stat = fs::read_to_string(thread.path().join("schedstat")).unwrap_or_default();
+            if let Some((nanos, _)) = stat.split_once(' ') {
+                times.insert(thread.file_name(), Duration::from_nanos(nanos.parse()?));
+            }
+        }
+        ensure!(!times.is_empty(), "the kernel has no scheduler statistics");
+        Ok(ThreadTimes(times))
+    }
+
+    /// Returns the CPU time since an earlier reading, except for threads that have exited.
+    pub(crate) fn since(&self, earlier: &ThreadTimes) -> Duration {
+        let before = |id| earlier.0.get(id).copied().unwrap_or_default();
+        let times = self.0.iter();
+        times
+            .map(|(id, time)| time.saturating_sub(before(id)))
+            .sum()
+    }
+}
+
 /// Reads a value in KiB from `/proc/PID/status`, such as `VmRSS` or `VmHWM`.
 pub(crate) fn memory_kib(pid: u32, name: &str) -> Result<u64> {
     let status = fs::read_to_string(format!("/proc/{pid}/status"))?;

@@ -1,6 +1,7 @@
 //! Decodes only the assignment fields that members need, because they share CPUs with the manager.
 
 use prost::Message;
+use waxseal_cluster::objects::TaskState;
 
 /// A subset of `AssignmentsMessage`.
 #[derive(Message)]
@@ -29,6 +30,8 @@ struct Item {
 struct Task {
     #[prost(string, tag = "1")]
     id: String,
+    #[prost(int32, tag = "10")]
+    desired_state: i32,
     #[prost(message, optional, tag = "190")]
     contents: Option<Contents>,
 }
@@ -57,6 +60,13 @@ impl Assigned {
     pub(super) fn task_ids(&self) -> impl Iterator<Item = &String> {
         self.updates()
             .filter_map(|item| Some(&item.task.as_ref()?.id))
+    }
+
+    /// Returns the IDs of the tasks that must stop.
+    pub(super) fn stopped_tasks(&self) -> Vec<String> {
+        let tasks = self.updates().filter_map(|item| item.task.as_ref());
+        let stopped = tasks.filter(|task| task.desired_state >= TaskState::Shutdown as i32);
+        stopped.map(|task| task.id.clone()).collect()
     }
 
     /// Returns the running tasks whose files are changing, each with its change number.

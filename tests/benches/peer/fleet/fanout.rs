@@ -60,7 +60,7 @@ pub(crate) fn scale(scene: &Scene, rounds: usize) -> Result<()> {
     Ok(())
 }
 
-fn deliver(server: &Server, size: usize) -> Result<(Host, Duration)> {
+pub(super) fn deliver(server: &Server, size: usize) -> Result<(Host, Duration)> {
     let mut host = Host::gathered(server, size, AT_ONCE, 1)?;
     drain_manager(server)?;
     let data = STANDARD.encode([7; SECRET_BYTES]);

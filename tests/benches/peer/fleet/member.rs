@@ -1,6 +1,6 @@
 //! One member of the simulated fleet. Like Docker Engine, it joins, holds a session, sends
 //! heartbeats, renews on request, and follows root changes. It doesn't run tasks, but can report
-//! them as running.
+//! them as running or stopped.
 
 use std::{future::Future, net::Ipv4Addr, pin::Pin, rc::Rc, sync::Arc, time::Duration};
 
@@ -282,8 +282,13 @@ impl Member {
                         let new = self.fleet.assigned(self.number, &message);
                         if self.fleet.runs_tasks.get() && !new.is_empty() {
                             let count = new.len();
-                            let report = running(&beat.session_id, new);
+                            let report = reached(&beat.session_id, new, TaskState::Running);
                             reports.push((connection.open(REPORT, &report)?, count));
+                        }
+                        let stopped = message.stopped_tasks();
+                        if self.fleet.runs_tasks.get() && !stopped.is_empty() {
+                            let report = reached(&beat.session_id, stopped, TaskState::Shutdown);
+                            reports.push((connection.open(REPORT, &report)?, 0));
                         }
                         if self.fleet.changes_files.get()
                             && let Some(report) = changed(&beat.session_id, &message)
@@ -395,9 +400,10 @@ fn status() -> TaskStatus {
     }
 }
 
-/// Builds a request that reports these tasks as running.
-fn running(session_id: &str, tasks: Vec<String>) -> UpdateTaskStatusRequest {
-    let status = status();
+/// Builds a request that reports a state for these tasks.
+fn reached(session_id: &str, tasks: Vec<String>, state: TaskState) -> UpdateTaskStatusRequest {
+    let mut status = status();
+    status.set_state(state);
     let update = |task_id| TaskStatusUpdate {
         task_id,
         status: Some(status.clone()),

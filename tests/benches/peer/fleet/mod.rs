@@ -9,6 +9,7 @@ mod assigned;
 mod console;
 mod contents;
 mod fanout;
+mod growth;
 mod identities;
 mod idle;
 mod joining;
@@ -53,6 +54,7 @@ pub(crate) use self::{
     console::console,
     contents::contents,
     fanout::{fanout, scale},
+    growth::growth,
     identities::identities,
     idle::idle,
     joining::joins,
