@@ -56,7 +56,7 @@ pub(crate) fn growth(scene: &Scene, name: &str, rounds: usize) -> Result<()> {
             raise_descriptors(TASK_MEMBERS)?;
             for (members, kind) in [(TASK_MEMBERS, "running"), (0, "pending")] {
                 let runs = Comparison::run(&sizes, rounds, |count| {
-                    let create = |server: &Server| tasks(server, members, count);
+                    let create = |server: &mut Server| tasks(server, members, count);
                     Server::with_fresh(scene, Program::Current, create)
                 })?;
                 print(
@@ -69,7 +69,7 @@ pub(crate) fn growth(scene: &Scene, name: &str, rounds: usize) -> Result<()> {
             let sizes = sizes("WAXSEAL_GROWTH_NODES", 1_000)?;
             raise_descriptors(sizes[1])?;
             let runs = Comparison::run(&sizes, rounds, |count| {
-                let time = |server: &Server| Ok(deliver(server, count)?.1);
+                let time = |server: &mut Server| Ok(deliver(server, count)?.1);
                 Server::with_fresh(scene, Program::Current, time)
             })?;
             print(&runs, "deliver a secret: elapsed time, by number of nodes");
