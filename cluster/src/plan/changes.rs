@@ -168,9 +168,15 @@ impl Changes {
     /// Returns the changes to existing tasks, followed by the new tasks.
     pub(super) fn into_list(self) -> Vec<TaskChange> {
         let created = self.created.into_iter().map(task_change::Change::Create);
-        self.existing
-            .into_values()
-            .chain(created)
+        let mut existing = Vec::from_iter(self.existing.into_values());
+        if existing.len() > COMMAND_CHANGES {
+            // The dispatcher reads all of a node's tasks for each command that assigns it one.
+            existing.sort_by_cached_key(|change| match change {
+                task_change::Change::Update(update) => update.node_id.clone(),
+                task_change::Change::Create(_) | task_change::Change::Remove(_) => None,
+            });
+        }
+        (existing.into_iter().chain(created))
             .map(|change| TaskChange {
                 change: Some(change),
             })
@@ -277,6 +283,21 @@ mod tests {
             }
             assert!(commands.into_iter().flat_map(|it| it.changes).eq(changes));
         }
+    }
+
+    #[test]
+    fn a_turn_of_several_commands_is_ordered_by_node() {
+        let mut changes = Changes::default();
+        for number in 0..=COMMAND_CHANGES {
+            let (id, node_id) = (number.to_string(), (number % 7).to_string());
+            let task = Task { id, ..task() };
+            changes.assign(&task, &node_id, Vec::new(), TaskStatus::default());
+        }
+        let nodes = changes.into_list().into_iter().map(|it| match it.change {
+            Some(task_change::Change::Update(update)) => update.node_id,
+            other => panic!("{other:?}"),
+        });
+        assert!(nodes.is_sorted());
     }
 
     #[test]

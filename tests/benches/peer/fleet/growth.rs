@@ -23,7 +23,7 @@ const TASK_MEMBERS: usize = 1_000;
 /// Number of tasks for each of the services.
 const REPLICAS: usize = 2;
 /// Number of requests for `docker info`.
-const INFO_REQUESTS: usize = 1_000;
+const INFO_REQUESTS: usize = 200;
 /// Time for activity to settle after the joins.
 const SETTLE: Duration = Duration::from_secs(2);
 /// How long an update monitors its tasks.
@@ -45,7 +45,7 @@ pub(crate) fn growth(scene: &Scene, name: &str, rounds: usize) -> Result<()> {
             let runs = Comparison::run(&sizes, rounds, |count| {
                 Server::with_fresh(scene, Program::Current, |server| services(server, count))
             })?;
-            let titles = ["deploy", "1,000 × docker info", "change", "remove"];
+            let titles = ["deploy", "200 × docker info", "change", "remove"];
             for (index, title) in titles.into_iter().enumerate() {
                 let title = format!("{title}: CPU time, by number of services");
                 print(&runs.map(|costs| costs[index]), &title);
