@@ -55,7 +55,7 @@ pub use objects::{
     ids::{new_id, random_id},
     image::ImageReference,
     names::{config_name, hostname, network_name, node_name, secret_name, service_name, task_name},
-    nodes::{awaits_approval, awaits_own_engine},
+    nodes::{EngineRelease, awaits_approval, awaits_own_engine},
     references::{config_ids, is_final, observed_state, secret_ids},
     timestamps::{date_time, timestamp},
 };

@@ -169,7 +169,28 @@ impl Takeover {
     }
 }
 
+/// A Docker Engine version as (major, minor, patch).
+pub type EngineRelease = (u32, u32, u32);
+
+/// Parses a version such as `26.1` or `20.10.24+dfsg1`. Development builds have no release.
+pub(crate) fn parse_release(version: &str) -> Option<EngineRelease> {
+    let mut numbers = version.split('.').map(|part| {
+        let digits = part.split(|it: char| !it.is_ascii_digit()).next()?;
+        digits.parse().ok()
+    });
+    let (major, minor) = (numbers.next()??, numbers.next()??);
+    (major > 0).then_some((major, minor, numbers.next().flatten().unwrap_or(0)))
+}
+
 impl Node {
+    /// Returns the version of this node's Docker Engine, if it is known.
+    pub fn engine_release(&self) -> Option<EngineRelease> {
+        let engine = self.description().engine();
+        // A Waxseal node reports its own version unless an engine is connected.
+        let is_own = engine.labels.get(LABEL_VERSION) == Some(&engine.engine_version);
+        parse_release(&engine.engine_version).filter(|_| !is_own)
+    }
+
     /// Returns the address at which other hosts reach this node's Docker Engine. If the node doesn't
     /// report one, that is assumed to be the address that the node connects from.
     pub fn engine_address(&self) -> &str {

@@ -133,9 +133,8 @@ impl<'a> Versions<'a> {
     /// Engines before 20.10 don't get copies, which could exceed their message size limit.
     pub fn sends_config_copies(self, node_id: &str) -> bool {
         let node = self.state.node(node_id).filter(|it| !is_waxseal_node(it));
-        let engine = node.and_then(|it| it.description.as_ref()?.engine.as_ref());
-        let major = engine.and_then(|it| it.engine_version.split('.').next()?.parse::<u32>().ok());
-        major >= Some(20) && self.state.feature_level() >= VARIABLES_LEVEL
+        let release = node.and_then(|it| it.engine_release());
+        release >= Some((20, 0, 0)) && self.state.feature_level() >= VARIABLES_LEVEL
     }
 
     /// Returns the secrets or configs to send to a task's node: the current versions, plus a

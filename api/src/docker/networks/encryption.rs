@@ -1,16 +1,9 @@
 //! Detects Docker Engine versions that are incompatible on encrypted networks.
 
-use waxseal_cluster::{
-    State, node_name,
-    objects::{Network, Node},
-    runs_containers,
-};
+use waxseal_cluster::{EngineRelease, State, node_name, objects::Network, runs_containers};
 
 /// The VXLAN port on which every engine version encrypts traffic.
 const DEFAULT_PORT: u32 = 4789;
-
-/// A Docker Engine version as (major, minor, patch).
-type Release = (u32, u32, u32);
 
 /// Returns a warning if an encrypted network would not work on some of the cluster's engines.
 pub(super) fn warning(state: &State, network: &Network) -> Option<String> {
@@ -18,9 +11,9 @@ pub(super) fn warning(state: &State, network: &Network) -> Option<String> {
     driver.options.get("encrypted")?;
     let engines = state.nodes().filter(|node| runs_containers(node));
     let engines: Vec<_> = engines
-        .filter_map(|node| Some((&**node, release(node)?)))
+        .filter_map(|node| Some((&**node, node.engine_release()?)))
         .collect();
-    let names = |is_one: &dyn Fn(Release) -> bool| {
+    let names = |is_one: &dyn Fn(EngineRelease) -> bool| {
         let nodes = engines.iter().filter(|(_, release)| is_one(*release));
         nodes.map(|(node, _)| node_name(node)).collect::<Vec<_>>()
     };
@@ -43,25 +36,13 @@ pub(super) fn warning(state: &State, network: &Network) -> Option<String> {
     })
 }
 
-/// Parses a node's engine version, ignoring suffixes such as `+dfsg1`.
-fn release(node: &Node) -> Option<Release> {
-    let engine = node.description().engine();
-    let mut numbers = engine.engine_version.split('.').map(|part| {
-        let end = part
-            .find(|c: char| !c.is_ascii_digit())
-            .unwrap_or(part.len());
-        part[..end].parse::<u32>().ok()
-    });
-    Some((numbers.next()??, numbers.next()??, numbers.next()??))
-}
-
 /// Docker Engine encrypts traffic on non-default ports since 23.0.7 and 24.0.3.
-fn encrypts_other_ports(release: Release) -> bool {
+fn encrypts_other_ports(release: EngineRelease) -> bool {
     release >= (24, 0, 3) || release.0 == 23 && release >= (23, 0, 7)
 }
 
 /// Returns true for versions whose IPsec connection IDs (SPIs) don't match other versions'.
-fn numbers_differently(release: Release) -> bool {
+fn numbers_differently(release: EngineRelease) -> bool {
     matches!(
         release,
         (25, 0, 13 | 14) | (28, 2, 2) | (29, 0..=1, _) | (29, 2, 0)

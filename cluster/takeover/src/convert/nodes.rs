@@ -199,10 +199,8 @@ pub(super) fn is_changing_role(node: &Node) -> bool {
 
 /// Returns the major and minor version of a node's Docker Engine.
 pub(super) fn engine_release(node: &Node) -> Option<(u32, u32)> {
-    let mut numbers = engine_version(node)
-        .split('.')
-        .map(|part| part.parse().ok());
-    Some((numbers.next()??, numbers.next()??))
+    let (major, minor, _) = node.engine_release()?;
+    Some((major, minor))
 }
 
 fn engine_version(node: &Node) -> &str {
