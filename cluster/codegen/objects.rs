@@ -100,6 +100,8 @@ pub(crate) fn generate(output: &Path) -> Result {
         // Box these fields because most objects don't have them.
         .boxed(".waxseal.objects.v1.Task.contents")
         .boxed(".waxseal.objects.v1.Task.identity")
+        .boxed(".waxseal.objects.v1.Task.home")
+        .boxed(".waxseal.objects.v1.TaskUpdate.saved_home")
         .boxed(".waxseal.objects.v1.TaskStatus.contents")
         .boxed(".waxseal.objects.v1.SecretSpec.templating")
         .boxed(".waxseal.objects.v1.SecretSpec.driver")

@@ -2364,6 +2364,9 @@ pub struct Service {
     /// The state version of the latest update or rollback that a client requested at feature level 19.
     #[prost(uint64, tag = "442")]
     pub deployed_in: u64,
+    /// The homes of the slots that a scale-down removed, by slot. Requires feature level 19.
+    #[prost(btree_map = "uint64, message", tag = "481")]
+    pub saved_homes: ::prost::alloc::collections::BTreeMap<u64, Home>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct KnownCheck {
@@ -2606,6 +2609,37 @@ pub struct Task {
     /// Requires feature level 19. Not sent to nodes.
     #[prost(message, repeated, tag = "440")]
     pub first_reads: ::prost::alloc::vec::Vec<FirstRead>,
+    /// Set when the task is created. Requires feature level 19. Not sent to nodes.
+    #[prost(message, optional, boxed, tag = "480")]
+    pub home: ::core::option::Option<::prost::alloc::boxed::Box<Home>>,
+}
+/// Where a slot's earlier tasks ran. Only slots with local volumes, or with options that older
+/// engines ignore, have one.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Home {
+    #[prost(message, optional, tag = "1")]
+    pub site: ::core::option::Option<Site>,
+    /// Another node on which a task has started since, but hasn't run for long.
+    #[prost(message, optional, tag = "2")]
+    pub trial: ::core::option::Option<Site>,
+    /// Earlier values of `site`, oldest first.
+    #[prost(message, repeated, tag = "3")]
+    pub left: ::prost::alloc::vec::Vec<Site>,
+}
+/// A node on which a slot's task has started.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Site {
+    #[prost(string, tag = "1")]
+    pub node_id: ::prost::alloc::string::String,
+    /// The sources of the task's writable local volumes, which may be templates.
+    #[prost(string, repeated, tag = "2")]
+    pub volumes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// SHA-256 of the task's spec, if it has mount or security options that older engines ignore.
+    #[prost(bytes = "vec", tag = "3")]
+    pub spec_digest: ::prost::alloc::vec::Vec<u8>,
+    /// Only set in `Home.left`.
+    #[prost(message, optional, tag = "4")]
+    pub left_at: ::core::option::Option<::prost_types::Timestamp>,
 }
 /// Tracks when a task first reads one of its secrets or configs.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -5566,6 +5600,10 @@ pub struct TaskUpdate {
     /// another task has taken one of them. Sent only to clusters at feature level 5 or higher.
     #[prost(message, repeated, tag = "6")]
     pub assigned_generic_resources: ::prost::alloc::vec::Vec<GenericResource>,
+    /// Replaces the entry for the task's slot in `Service.saved_homes`. An empty value removes it.
+    /// Requires feature level 19.
+    #[prost(message, optional, boxed, tag = "482")]
+    pub saved_home: ::core::option::Option<::prost::alloc::boxed::Box<Home>>,
 }
 /// A node's status reports for its tasks. Reports about other nodes' tasks are ignored, as are
 /// states earlier than the recorded state.

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use super::effect::Effect;
 use crate::{
     objects::{
-        ChangeTasks, GenericResource, ReportTasks, Task, TaskChange, TaskReport, TaskState,
-        TaskStatus, TaskUpdate, generic_resources::GenericResourcePool,
+        ChangeTasks, GenericResource, Home, ReportTasks, Service, Task, TaskChange, TaskReport,
+        TaskState, TaskStatus, TaskUpdate, generic_resources::GenericResourcePool,
         port_status::MAX_STATUS_PORTS, references, task_change,
     },
     state::{
@@ -60,6 +60,7 @@ impl State {
         task.status.get_or_insert_default();
         task.meta = stamp.created();
         task.addresses.clear();
+        task.home.take_if(|_| !self.enforces_versions());
         task.contents = self.versions().first_order(&task);
         let Some(connected) = self.connect_if_assigned(&mut task) else {
             return Vec::new();
@@ -95,18 +96,36 @@ impl State {
     }
 
     /// Skipped if the update is stale or one of the task's networks is full.
-    fn update_task(&mut self, update: TaskUpdate, stamp: &Stamp) -> Vec<Change> {
+    fn update_task(&mut self, mut update: TaskUpdate, stamp: &Stamp) -> Vec<Change> {
+        let home = update.saved_home.take();
         let Some((old, mut new)) = self.updated_task(update) else {
             return Vec::new();
         };
         let Some(connected) = self.connect_if_assigned(&mut new) else {
             return Vec::new();
         };
+        if let Some(home) = home.filter(|_| self.enforces_versions()) {
+            self.save_home(&old, *home);
+        }
         new.meta = stamp.updated(old.meta.as_ref());
         let updated = self.set_task(&old.id, Some(new));
         let mut changes: Vec<Change> = connected.into_iter().chain([updated]).collect();
         changes.extend(self.release_if_ended(&old));
         changes
+    }
+
+    /// Clients don't see this change, so the service keeps its version, and there is no event.
+    fn save_home(&mut self, task: &Task, home: Home) {
+        let Some(service) = self.service(&task.service_id) else {
+            return;
+        };
+        let mut service = Service::clone(service);
+        if home.site.is_some() {
+            service.saved_homes.insert(task.slot, home);
+        } else {
+            service.saved_homes.remove(&task.slot);
+        }
+        self.set_service(&task.service_id, Some(service));
     }
 
     /// Releases virtual IPs that are no longer needed if a change just made the task final.

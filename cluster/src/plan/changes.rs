@@ -10,7 +10,7 @@ use prost::Message;
 use crate::{
     MAX_COMMAND_BYTES, State,
     objects::{
-        ChangeTasks, GenericResource, Task, TaskChange, TaskState, TaskStatus, TaskUpdate,
+        ChangeTasks, GenericResource, Home, Task, TaskChange, TaskState, TaskStatus, TaskUpdate,
         task_change,
     },
     version_of,
@@ -146,6 +146,15 @@ impl Changes {
             update.node_id = Some(node_id.to_owned());
             update.status = Some(status);
             update.assigned_generic_resources = given;
+            self.bytes += bytes;
+        }
+    }
+
+    /// Saves the home of a task's slot in its service.
+    pub(super) fn save_home(&mut self, task: &Task, home: Home) {
+        let bytes = home.encoded_len();
+        if let Some(update) = self.update(task) {
+            update.saved_home = Some(Box::new(home));
             self.bytes += bytes;
         }
     }

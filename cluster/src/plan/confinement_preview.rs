@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use time::OffsetDateTime;
 
-use super::{is_current, unplaceable};
+use super::{homes::volumes::is_local_volume, is_current, unplaceable};
 use crate::{
     State,
     access::{
@@ -17,8 +17,8 @@ use crate::{
     },
     counted,
     objects::{
-        Config, Confinement, Mount, Role, Secret, SecretOrigin, SecretSource, Service, ServiceSpec,
-        SourceGrant, Task, UsePolicy, mount,
+        Config, Confinement, Role, Secret, SecretOrigin, SecretSource, Service, ServiceSpec,
+        SourceGrant, Task, UsePolicy,
         names::{config_name, name_of, network_name, node_name, secret_name, service_name},
         references::is_final,
         tasks::is_wanted,
@@ -145,7 +145,7 @@ impl Facts {
                 previous_spec: _, previous_spec_version: _, spec_version: _,
                 // These identify the service or track its progress.
                 id: _, meta: _, endpoint: _, update_status: _, pending_delete: _, job_status: _,
-                spec_changed: _, previous_spec_changed: _, known_checks: _,
+                spec_changed: _, previous_spec_changed: _, known_checks: _, saved_homes: _,
                 // Only a deploy sets these.
                 former_stack: _, former_stack_until: _, deployed: _, previous_deployed: _,
                 deployed_in: _,
@@ -315,19 +315,9 @@ impl Facts {
         let is_narrower = constraints_of(after)
             .iter()
             .any(|constraint| !constraints_of(before).contains(constraint));
-        let is_local = |mount: &&Mount| {
-            let driver = mount
-                .volume_options
-                .as_ref()
-                .and_then(|options| options.driver_config.as_ref());
-            let is_default = driver.is_none_or(|driver| {
-                ["", "local"].contains(&&*driver.name) && driver.options.is_empty()
-            });
-            mount.r#type() == mount::Type::Volume && !mount.source.is_empty() && is_default
-        };
         let mounts = after.container().mounts.iter();
-        let volumes =
-            Vec::from_iter(mounts.filter(is_local).map(|mount| mount.source.as_str())).join(", ");
+        let local = mounts.filter(|mount| is_local_volume(mount));
+        let volumes = Vec::from_iter(local.map(|mount| mount.source.as_str())).join(", ");
         if is_narrower && !volumes.is_empty() && state.tasks_of_service(&new.id).next().is_some() {
             let text = format!(
                 "leave the data in these local volumes behind if a task moves to another \

@@ -27,6 +27,7 @@ mod confinement_preview;
 #[cfg(test)]
 mod fairness_tests;
 mod fencing;
+mod homes;
 #[cfg(test)]
 mod identity_tests;
 mod images;
@@ -53,6 +54,7 @@ pub use crate::objects::nodes::MemberView;
 pub use changes::{MAX_CHANGES, MAX_TASK_BYTES, into_commands};
 pub use confinement_preview::Preview;
 pub use fencing::{FENCE_INTERVAL, Fence, FenceOrders};
+pub use homes::{LEFT_VOLUME_MEMORY, NodeVolumes, home_volumes, left_volumes};
 pub use images::{ImageLookup, ServiceImage};
 pub use networks::{
     is_key_rotation_due, key_rotation, new_ingress, nodes_without_ingress,
@@ -73,6 +75,7 @@ pub use roles::{
 pub use rotation::{rotation_view, unprepared_nodes};
 pub use scheduler::{
     constraint::{Constraint, ConstraintError, Operator, parse_constraints, satisfies_all},
+    engine_options::{EngineOption, ignored_options, required_option},
     filter::breaks_native_policy,
     obstacle::{Obstacle, obstacle_on_available_nodes, service_obstacle},
     schedule, schedule_due, unplaceable,

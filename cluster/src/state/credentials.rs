@@ -103,6 +103,7 @@ impl State {
         } else if let Some(container) = with_credentials(task.spec.as_mut()) {
             container.pull_options = None;
         }
+        task.home = None;
         self.insert_networks(&mut task);
         self.versions().insert_order(&mut task);
         if is_host_image(&task.spec().container().image) {

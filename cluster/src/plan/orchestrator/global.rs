@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::{
     Draft, Settled, View, clear, fill_vacancy, maintain,
     slot::{Slot, SlotState, can_keep_tasks, settle, slots_of},
+    succession::keeps_global_task,
 };
 use crate::{
     objects::{
@@ -62,6 +63,7 @@ pub(super) fn plan(view: &View<'_>, service: &Service, draft: &mut Draft<'_>) {
             .is_some_and(|requirements| !requirements.are_met_by(node))
             && (view.state.tasks_of_node(&node.id))
                 .any(|task| task.service_id == service.id && is_wanted(task))
+            || keeps_global_task(view, service, node)
     };
     let takes_new = |place: &Place| match place {
         Place::Node(id) => view.node(id).is_some_and(|node| {

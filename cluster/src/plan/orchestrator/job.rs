@@ -27,6 +27,8 @@ use crate::{
     plan::{Place, changes::Changes, reaper, task::is_in_current_iteration, times::opt_date_time},
 };
 
+type Slots<'a> = BTreeMap<Place, Slot<'a>>;
+
 /// The state of one slot of a job.
 enum JobSlotState {
     /// A task of the current iteration has completed.
@@ -46,7 +48,8 @@ pub(super) fn plan_replicated(
     job: &ReplicatedJob,
     draft: &mut Draft<'_>,
 ) {
-    let slots = current_iteration_slots(view, service, |task| Place::Slot(task.slot), draft);
+    let (slots, mut past) =
+        current_iteration_slots(view, service, |task| Place::Slot(task.slot), draft);
     let mut active = 0;
     let mut standings = BTreeMap::new();
     for (place, slot) in slots {
@@ -64,7 +67,7 @@ pub(super) fn plan_replicated(
         }
         active += match standings.get(&place) {
             None => {
-                fill_vacancy(view, service, &Slot::new(place), draft);
+                fill_vacancy(view, service, &next_run(place, &mut past), draft);
                 1
             }
             Some((slot, JobSlotState::Due(due))) => {
@@ -78,7 +81,7 @@ pub(super) fn plan_replicated(
 /// Plans a global job, which runs to completion once on each node.
 pub(super) fn plan_global(view: &View<'_>, service: &Service, draft: &mut Draft<'_>) {
     let place_of = |task: &Task| Place::Node(task.node_id.clone());
-    let mut slots = current_iteration_slots(view, service, place_of, draft);
+    let (mut slots, mut past) = current_iteration_slots(view, service, place_of, draft);
     for node in view.state.nodes() {
         if !draft.changes.has_capacity() {
             return;
@@ -93,7 +96,7 @@ pub(super) fn plan_global(view: &View<'_>, service: &Service, draft: &mut Draft<
         }
         let is_open = takes_new_tasks(node) && was_member(service, node);
         match slot {
-            None if is_open => fill_vacancy(view, service, &Slot::new(place), draft),
+            None if is_open => fill_vacancy(view, service, &next_run(place, &mut past), draft),
             None => {}
             Some(slot) => match settle(view, &slot, &mut draft.changes) {
                 JobSlotState::Due(due) if is_open => {
@@ -125,13 +128,14 @@ fn was_member(service: &Service, node: &Node) -> bool {
 }
 
 /// Groups the current iteration's tasks by slot. Also stops tasks from earlier iterations and trims
-/// the history, but keeps the completed tasks of the current iteration.
+/// the history, but keeps the completed tasks of the current iteration. Returns the current slots,
+/// and then the slots with the earlier tasks.
 fn current_iteration_slots<'a>(
     view: &View<'a>,
     service: &Service,
     place: impl Fn(&Task) -> Place,
     draft: &mut Draft<'_>,
-) -> BTreeMap<Place, Slot<'a>> {
+) -> (Slots<'a>, Slots<'a>) {
     let tasks = || view.state.tasks_of_service(&service.id).map(|task| &**task);
     let counts = |task: &Task| {
         is_in_current_iteration(service, task) && observed_state(task) == TaskState::Complete
@@ -162,10 +166,21 @@ fn current_iteration_slots<'a>(
             draft.wake(at);
         }
     }
-    slots_of(
-        tasks().filter(|task| is_in_current_iteration(service, task)),
-        place,
-    )
+    let current = tasks().filter(|task| is_in_current_iteration(service, task));
+    (slots_of(current, place), past)
+}
+
+/// Returns the slot for the first task that a place gets in the current iteration.
+fn next_run<'a>(place: Place, past: &mut Slots<'a>) -> Slot<'a> {
+    let earlier = past.remove(&place).into_iter();
+    Slot {
+        // An unfinished task of the last iteration is marked for removal.
+        earlier: earlier
+            .flat_map(|it| [it.tasks, it.leaving])
+            .flatten()
+            .collect(),
+        ..Slot::new(place)
+    }
 }
 
 /// Stops the tasks in a slot that terminated without completing, lost their node, or are

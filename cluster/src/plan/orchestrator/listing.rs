@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::waiting::waiting_slots;
+use super::restarting_tasks;
 use crate::{
     State, is_final,
     objects::{Service, Task, TaskState, tasks::is_job},
@@ -49,8 +49,8 @@ impl<'a> TaskListing<'a> {
     fn is_restarting(&mut self, service: &'a Service, task: &Task) -> bool {
         let state = self.state;
         let restarting = self.restarting.entry(&service.id).or_insert_with(|| {
-            let slots = waiting_slots(state, service);
-            slots.iter().map(|slot| slot.last.id.as_str()).collect()
+            let tasks = restarting_tasks(state, service).into_iter();
+            tasks.map(|task| task.id.as_str()).collect()
         });
         restarting.contains(task.id.as_str())
     }

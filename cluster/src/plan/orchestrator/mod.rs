@@ -12,12 +12,14 @@ mod replicated;
 mod restart;
 mod rollout;
 mod slot;
+mod succession;
 mod update;
 mod waiting;
 
 pub(super) use global::is_eligible;
 pub use listing::TaskListing;
-pub(super) use waiting::tasks_awaiting_restart;
+pub(super) use slot::stop_deadline;
+pub(super) use waiting::{restarting_tasks, tasks_awaiting_restart};
 
 #[cfg(test)]
 mod tests;
@@ -259,6 +261,7 @@ fn add_task(
         task.set_origin(origin);
     }
     versions::inherit(view.state, service, &slot.tasks, &mut task);
+    succession::inherit(view, service, slot, &mut task);
     // The spec comes from the state, where it is sealed, but a command needs plaintext.
     view.state.open_in(task.spec.as_mut());
     draft.changes.create(task);

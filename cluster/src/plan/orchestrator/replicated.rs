@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::{
     Draft, MAX_REPLICAS, Settled, View, clear, fill_vacancy, maintain,
     slot::{Slot, SlotState, settle, slots_of},
+    succession::save_home,
 };
 use crate::{
     objects::{Service, TaskState},
@@ -34,6 +35,7 @@ pub(super) fn plan(view: &View<'_>, service: &Service, replicas: u64, draft: &mu
             if !draft.changes.has_capacity() {
                 return;
             }
+            save_home(view, service, &surplus.slot, draft);
             clear(&surplus.slot, draft);
         }
     } else {

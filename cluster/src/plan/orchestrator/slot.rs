@@ -7,6 +7,7 @@ use time::{Duration, OffsetDateTime};
 use super::{
     View,
     restart::{self, RestartDecision},
+    succession::lacks_engine,
 };
 use crate::{
     is_final,
@@ -38,6 +39,8 @@ pub(super) struct Slot<'a> {
     pub(super) tasks: Vec<&'a Task>,
     /// Tasks that are marked for removal but may still be running.
     pub(super) leaving: Vec<&'a Task>,
+    /// For a job's slot without tasks, the tasks of earlier iterations, oldest first.
+    pub(super) earlier: Vec<&'a Task>,
 }
 
 /// The state of a slot once all tasks that can't continue have been ordered to stop.
@@ -62,6 +65,7 @@ impl<'a> Slot<'a> {
             place,
             tasks: Vec::new(),
             leaving: Vec::new(),
+            earlier: Vec::new(),
         }
     }
 
@@ -100,7 +104,7 @@ pub(super) enum Blocked {
 
 /// Returns when to give up waiting for a stopping task. Each status report extends the deadline,
 /// because it shows that the node is still working on the task.
-fn stop_deadline(task: &Task) -> Option<OffsetDateTime> {
+pub(in crate::plan) fn stop_deadline(task: &Task) -> Option<OffsetDateTime> {
     let grace = stop_grace_period(task);
     updated_at(task).map(|told| after(after(told, grace), STOP_TIMEOUT))
 }
@@ -154,8 +158,10 @@ pub(super) fn settle<'a>(
     let runs = |task: &Task| observed_state(task) == TaskState::Running;
     // The old task should have been stopped when its replacement was created, but a concurrent node
     // report can make that change stale. Stop it again, or the replacement would wait forever.
-    let waits = |task: &Task| task.desired_state < TaskState::Running as i32;
-    let stale = if current.is_some_and(|task| runs(task) || waits(task)) {
+    let waits = |task: &Task| {
+        task.desired_state < TaskState::Running as i32 && !lacks_engine(view, service, task)
+    };
+    let stale = if !stale.is_empty() && current.is_some_and(|task| runs(task) || waits(task)) {
         for task in stale {
             changes.want(task, TaskState::Shutdown);
         }

@@ -8,6 +8,7 @@ use super::{
     restart::{self, RestartDecision},
     rollout::Rollout,
     slot::{Slot, SlotState},
+    succession::next_lacks_engine,
 };
 use crate::{
     Refusal, is_final,
@@ -445,9 +446,12 @@ fn replace_slot_task(rollout: &Rollout<'_>, slot: &Slot<'_>, old: &Task, draft: 
     // If one of the slot's tasks has no node already, there is no place for an additional task.
     let start_first = rollout.config.order() == Order::StartFirst
         && wanted().all(|task| observed_state(task) != TaskState::Pending);
-    if !start_first {
-        wanted().for_each(|task| draft.changes.want(task, TaskState::Shutdown));
-    }
     let Rollout { view, service, .. } = *rollout;
+    if !start_first {
+        let keeps_old =
+            observed_state(old) == TaskState::Running && next_lacks_engine(view, service, slot);
+        let stopped = wanted().filter(|task| !keeps_old || task.id != old.id);
+        stopped.for_each(|task| draft.changes.want(task, TaskState::Shutdown));
+    }
     add_task(view, service, slot, origin, start_first, draft);
 }

@@ -18,10 +18,28 @@ use crate::{
     },
 };
 
+/// Returns a service's terminated tasks that are replaced when their restart delay ends.
+pub(in crate::plan) fn restarting_tasks<'a>(state: &'a State, service: &Service) -> Vec<&'a Task> {
+    let slots = waiting_slots(state, service);
+    slots.iter().map(|slot| slot.last).collect()
+}
+
+/// Returns the exited tasks of a service that are restarted after a delay of at most `max_delay`.
+pub(in crate::plan) fn tasks_awaiting_restart<'a>(
+    state: &'a State,
+    service: &Service,
+    max_delay: Duration,
+) -> Vec<&'a Task> {
+    (waiting_slots(state, service).into_iter())
+        .filter(|slot| exited_on_its_own(slot.newest) && slot.delay <= max_delay)
+        .map(|slot| slot.newest)
+        .collect()
+}
+
 /// A slot in which nothing is running, and which gets a new task when its restart delay ends.
-pub(super) struct WaitingSlot<'a> {
+struct WaitingSlot<'a> {
     /// The task that will be replaced.
-    pub(super) last: &'a Task,
+    last: &'a Task,
     /// The slot's newest task. It differs from `last` after a failed start-first update.
     newest: &'a Task,
     /// The time from the end of `newest` until the replacement is due.
@@ -29,7 +47,7 @@ pub(super) struct WaitingSlot<'a> {
 }
 
 /// Returns the service's slots that are waiting for a restart. Jobs have none.
-pub(super) fn waiting_slots<'a>(state: &'a State, service: &Service) -> Vec<WaitingSlot<'a>> {
+fn waiting_slots<'a>(state: &'a State, service: &Service) -> Vec<WaitingSlot<'a>> {
     let is_global = matches!(service.spec().mode, Some(Mode::Global(_)));
     let tasks = state.tasks_of_service(&service.id);
     let tasks = tasks.map(|task| &**task).filter(|_| !is_job(service));
@@ -59,16 +77,4 @@ pub(super) fn waiting_slots<'a>(state: &'a State, service: &Service) -> Vec<Wait
         })
     });
     waiting.collect()
-}
-
-/// Returns the exited tasks of a service that are restarted after a delay of at most `max_delay`.
-pub(in crate::plan) fn tasks_awaiting_restart<'a>(
-    state: &'a State,
-    service: &Service,
-    max_delay: Duration,
-) -> Vec<&'a Task> {
-    (waiting_slots(state, service).into_iter())
-        .filter(|slot| exited_on_its_own(slot.newest) && slot.delay <= max_delay)
-        .map(|slot| slot.newest)
-        .collect()
 }

@@ -4,6 +4,7 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use super::{
     constraint::{Constraint, parse_constraints},
+    engine_options::{EngineOption, may_return, required_option},
     load::Load,
 };
 use crate::{
@@ -55,6 +56,8 @@ pub(super) enum Unfit {
     Constraint,
     /// The node's architecture or operating system doesn't match the image.
     Platform,
+    /// The node's Docker Engine would ignore one of the task's mount or security options.
+    OldEngine,
     HostPort,
     /// The node already runs the maximum number of tasks for this service.
     MaxReplicas,
@@ -82,6 +85,7 @@ impl Unfit {
             Unfit::FormerNetwork => "removed network with the same name still in use",
             Unfit::Constraint => "scheduling constraints not satisfied",
             Unfit::Platform => "unsupported platform",
+            Unfit::OldEngine => "Docker Engine too old",
             Unfit::HostPort => "host-mode port already in use",
         };
         format!("{what} on {nodes}")
@@ -101,6 +105,8 @@ pub(super) struct TaskRequirements<'a> {
     /// True if the task needs a manager that runs containers, but the cluster has none.
     lacks_manager: bool,
     engine: EngineRequirements,
+    /// The option that determines the oldest engine that can run the task.
+    pub(super) option: Option<&'static EngineOption>,
     native_limit: NativePolicy,
 }
 
@@ -118,6 +124,7 @@ impl<'a> TaskRequirements<'a> {
         let networks: Vec<_> = asked.filter_map(|of| state.network(&of.target)).collect();
         Some(TaskRequirements {
             engine: EngineRequirements::from_spec(spec, state),
+            option: required_option(state, spec),
             native_limit: state.native_limit(),
             nodes_in_former_networks: state.nodes_with_predecessors(&networks),
             networks,
@@ -186,6 +193,9 @@ impl<'a> TaskRequirements<'a> {
         }
         if !is_on_platform(self.spec, node) {
             return Some(Unfit::Platform);
+        }
+        if self.option.is_some_and(|it| it.is_ignored_by(node)) && !may_return(self.task, node) {
+            return Some(Unfit::OldEngine);
         }
         self.unfit_now(load)
     }

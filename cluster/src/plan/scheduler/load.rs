@@ -17,6 +17,8 @@ use crate::{
 
 /// How long a task failure affects scheduling (swarmkit's value).
 const FAILURE_WINDOW: Duration = Duration::minutes(5);
+/// Number of recent task failures after which a node is avoided (swarmkit's value).
+const FAILURE_LIMIT: u32 = 5;
 /// How many failures a task that never ran counts as. Failures are counted in the task history,
 /// which may keep only two of them, and those must be enough to avoid a broken node.
 const START_FAILURE_WEIGHT: u32 = 3;
@@ -60,6 +62,11 @@ impl<'a> Load<'a> {
             .unwrap_or(0)
     }
 
+    /// Returns true if a service has failed here so often that any other node is better.
+    pub(super) fn is_avoided(&self, service_id: &str) -> bool {
+        self.failures_of(service_id) >= FAILURE_LIMIT
+    }
+
     /// Returns true if the node has these resources free.
     pub(super) fn has_resources(&self, wanted: &Resources) -> bool {
         let total = self.node.description().resources();
@@ -82,7 +89,17 @@ impl<'a> Load<'a> {
 
     /// Adds a live task to the node's load. `given` lists the task's generic resources.
     pub(super) fn add(&mut self, task: &'a Task, given: &[GenericResource]) {
-        if is_wanted(task) {
+        self.occupy(task, given, is_wanted(task));
+    }
+
+    /// Keeps a place for a task that isn't assigned yet, or for an exited task's replacement.
+    pub(super) fn hold(&mut self, task: &'a Task) {
+        let given = self.pick(task.spec().resources().reservations());
+        self.occupy(task, &given, true);
+    }
+
+    fn occupy(&mut self, task: &'a Task, given: &[GenericResource], is_counted: bool) {
+        if is_counted {
             self.tasks += 1;
             *self.tasks_by_service.entry(&task.service_id).or_default() += 1;
         }
@@ -112,6 +129,21 @@ impl<'a> Load<'a> {
     }
 }
 
+/// Returns the IDs of the services that affect where these tasks fit: their own, and those that
+/// compete with them for resources or ports.
+pub(super) fn relevant_services<'a>(
+    state: &'a State,
+    tasks: impl Iterator<Item = &'a Task>,
+) -> BTreeSet<&'a str> {
+    let (mut services, mut competes) = (BTreeSet::new(), false);
+    for task in tasks {
+        services.insert(task.service_id.as_str());
+        competes |= claims_resources(task);
+    }
+    services.extend(state.task_index.claiming.keys().take_while(|_| competes));
+    services
+}
+
 /// All nodes and their loads, indexed by node ID.
 pub(super) struct Fleet<'a> {
     pub(super) loads: Vec<Load<'a>>,
@@ -119,22 +151,15 @@ pub(super) struct Fleet<'a> {
 }
 
 impl<'a> Fleet<'a> {
-    /// Builds a fleet for placing these groups of similar tasks. Other services' tasks are only
-    /// counted, unless a group competes with them for resources.
+    /// Builds a fleet with the tasks of the [`relevant_services`]. Other tasks are only counted.
     pub(super) fn new(
         state: &'a State,
-        groups: &[Vec<&'a Task>],
+        services: &BTreeSet<&str>,
         now: OffsetDateTime,
     ) -> Fleet<'a> {
         let index = &state.task_index;
-        let firsts = || groups.iter().filter_map(|tasks| tasks.first());
-        let services: BTreeSet<&str> = firsts().map(|task| &*task.service_id).collect();
-        let competes = firsts().any(|task| claims_resources(task));
-        let rivals = (index.claiming.keys().take_while(|_| competes))
-            .filter(|id| !services.contains(id))
-            .flat_map(|id| index.claiming.get(id));
-        let own = services.iter().flat_map(|id| index.by_service.get(id));
-        let mut fleet = Fleet::with_tasks(state, own.chain(rivals).map(AsRef::as_ref), now);
+        let tasks = services.iter().flat_map(|id| index.by_service.get(id));
+        let mut fleet = Fleet::with_tasks(state, tasks.map(AsRef::as_ref), now);
         for load in &mut fleet.loads {
             load.tasks = index.running_on(&load.node.id);
         }
@@ -190,7 +215,7 @@ pub(in crate::plan) fn assert_fleets_are_complete(state: &State, now: OffsetDate
             let fits = (load.has_resources(wanted), load.has_port_conflict(task));
             (counts, fits, load.pick(wanted))
         };
-        let fleet = Fleet::new(state, &[vec![&**task]], now);
+        let fleet = Fleet::new(state, &relevant_services(state, [&**task].into_iter()), now);
         assert!(
             fleet
                 .loads

@@ -6,9 +6,11 @@
 
 mod addresses;
 pub(super) mod constraint;
+pub(super) mod engine_options;
 pub(super) mod filter;
 pub(super) mod load;
 pub(super) mod obstacle;
+mod returns;
 mod spread;
 
 #[cfg(test)]
@@ -21,13 +23,15 @@ use time::OffsetDateTime;
 use self::{
     addresses::Addresses,
     filter::{TaskRequirements, Unfit},
-    load::{Fleet, Load},
+    load::{Fleet, Load, relevant_services},
+    returns::Returns,
     spread::{Spread, descriptors},
 };
 use super::{
     build_task,
     changes::{Changes, join_turns},
     check_outgoing_task,
+    homes::preferred_nodes,
     task::{Place, created_at},
 };
 use crate::{
@@ -61,7 +65,7 @@ pub fn schedule_due(
     let mut turns: Turns<'_> =
         (waiting.map(|id| (&**id, Changes::for_service(state, id)))).collect();
     let groups = waiting_task_groups(state, now, &mut turns);
-    let competing = place_groups(state, &groups, now, &mut turns);
+    let competing = place_groups(state, groups, now, &mut turns);
     for id in due.iter().map(String::as_str) {
         if turns.get(id).is_none_or(Changes::is_empty) && !competing.contains(id) {
             watchlist.rest(id, None);
@@ -70,11 +74,11 @@ pub fn schedule_due(
     join_turns(turns.into_values())
 }
 
-/// Places each group in order. Returns the IDs of the services whose result can change with other
-/// services' tasks, because they compete for resources, ports, or networks.
+/// Places each group in order. Returns the IDs of the services whose result can change while they
+/// don't, because they compete for resources, ports, or networks, or wait for their volumes' node.
 fn place_groups<'a>(
     state: &'a State,
-    groups: &[Vec<&'a Task>],
+    mut groups: Vec<Vec<&'a Task>>,
     now: OffsetDateTime,
     turns: &mut Turns<'_>,
 ) -> BTreeSet<&'a str> {
@@ -82,9 +86,22 @@ fn place_groups<'a>(
     if groups.is_empty() {
         return competing;
     }
-    let mut fleet = Fleet::new(state, groups, now);
+    let services = relevant_services(state, groups.iter().flat_map(|it| it.first().copied()));
+    let mut fleet = Fleet::new(state, &services, now);
     let mut addresses = Addresses::new(state);
-    for tasks in groups {
+    let mut returns = Returns::new(state, &services, &mut fleet, now);
+    for tasks in &mut groups {
+        if let Some(changes) = tasks.first().and_then(|it| turns.get_mut(&*it.service_id)) {
+            let with_home = tasks
+                .iter()
+                .copied()
+                .find(|it| preferred_nodes(it).next().is_some());
+            competing.extend(with_home.map(|task| task.service_id.as_str()));
+            returns.place(tasks, &mut fleet, &mut addresses, changes);
+        }
+    }
+    returns.finish(&mut fleet);
+    for tasks in &groups {
         let Some((&first, changes)) = tasks
             .first()
             .and_then(|first| Some((first, turns.get_mut(&*first.service_id)?)))
@@ -163,6 +180,7 @@ fn waiting_task_groups<'a>(
             task.node_id.is_empty(),
             task.identity.is_some(),
             task.variables.is_empty(),
+            engine_options::excepted_nodes(state, task),
         );
         let key = (&task.service_id, version, kind);
         groups.entry(key).or_default().push(task);
@@ -311,6 +329,12 @@ fn reasons(unfit: &BTreeMap<Unfit, usize>, needs: &TaskRequirements<'_>) -> Stri
             unfit
                 .contains_key(&Unfit::EngineOffline)
                 .then(|| "run `waxseal status` on such a node to see the fix".to_owned()),
+        )
+        .chain(
+            (needs
+                .option
+                .filter(|_| unfit.contains_key(&Unfit::OldEngine)))
+            .map(|it| format!("Docker Engine ignores {} before {}", it.name, it.since)),
         )
         .chain(unfit.contains_key(&Unfit::NoIdentities).then(|| {
             "identities need an up-to-date Waxseal daemon that runs as root; to put one in front \

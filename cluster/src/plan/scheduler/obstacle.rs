@@ -1,14 +1,19 @@
 //! Finds what keeps a task from getting a node. Findings and rollouts use this result instead of
 //! the text in the task's status.
 
-use std::{cmp::Reverse, collections::BTreeSet};
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+};
 
 use time::OffsetDateTime;
 
 use super::{
     addresses::Addresses,
+    engine_options::EngineOption,
     filter::{TaskRequirements, Unfit},
-    load::Load,
+    load::{Load, relevant_services},
+    returns::holders,
 };
 use crate::{
     State, is_final,
@@ -28,6 +33,8 @@ pub enum Obstacle<'a> {
     Constraints,
     /// The node lacks a feature, a plugin, or a network address. The task's status has the details.
     Unsupported,
+    /// This node's Docker Engine would ignore this option.
+    OldEngine(&'a Node, &'static EngineOption),
     /// The node has too little CPU, memory, or generic resources left.
     Resources,
     /// The node already has as many of the service's tasks as the service allows.
@@ -79,7 +86,10 @@ impl<'a> Obstacle<'a> {
             Obstacle::Unsupported => 1,
             // Many clusters keep their managers drained on purpose.
             Obstacle::Drained(node) if node.manager_status.is_some() && last_run.is_none() => 2,
-            Obstacle::Resources | Obstacle::MaxReplicas | Obstacle::HostPort { .. } => 3,
+            Obstacle::OldEngine(..)
+            | Obstacle::Resources
+            | Obstacle::MaxReplicas
+            | Obstacle::HostPort { .. } => 3,
             Obstacle::Drained(_)
             | Obstacle::Paused(_)
             | Obstacle::EngineOffline(_)
@@ -116,7 +126,14 @@ fn closest<'a>(state: &'a State, task: &Task, filter: fn(&Node) -> bool) -> Opti
             && needs.allows(node)
     };
     let nodes = state.nodes().filter(|node| is_candidate(node));
-    let found = nodes.map(|node| obstacle_on(state, task, &needs, node));
+    let mut held: BTreeMap<&str, Vec<&Task>> = BTreeMap::new();
+    for holder in holders(state, &relevant_services(state, [task].into_iter())) {
+        held.entry(&holder.node_id).or_default().push(holder);
+    }
+    let found = nodes.map(|node| {
+        let held = held.get(&*node.id).map_or(&[][..], Vec::as_slice);
+        obstacle_on(state, task, &needs, node, held)
+    });
     found.min_by_key(|found| Reverse(found.rank(state, task)))
 }
 
@@ -139,7 +156,7 @@ pub(in crate::plan) fn fits_successor(state: &State, task: &Task, overlaps: bool
         let competes = task.spec().resources().reservations.is_some()
             || task.spec().placement().max_replicas > 0
             || host_ports(task).next().is_some();
-        let has_space = || match obstacle_on(state, task, &needs, node) {
+        let has_space = || match obstacle_on(state, task, &needs, node, &[]) {
             Obstacle::Transition => true,
             Obstacle::Predecessor => !overlaps,
             _ => false,
@@ -148,11 +165,13 @@ pub(in crate::plan) fn fits_successor(state: &State, task: &Task, overlaps: bool
     })
 }
 
+/// `held` lists the exited tasks whose resources the node holds.
 fn obstacle_on<'a>(
     state: &'a State,
     task: &Task,
     needs: &TaskRequirements<'_>,
     node: &'a Node,
+    held: &[&'a Task],
 ) -> Obstacle<'a> {
     let assigned = || {
         let tasks = state.tasks_of_node(&node.id).map(|other| &**other);
@@ -163,6 +182,9 @@ fn obstacle_on<'a>(
         for other in assigned().filter(|other| is_wanted(other) && keeps(other)) {
             load.add(other, &other.assigned_generic_resources);
         }
+        for other in held.iter().copied().filter(|other| keeps(other)) {
+            load.hold(other);
+        }
         load
     };
     let stopping = || assigned().filter(|other| !is_wanted(other));
@@ -172,6 +194,9 @@ fn obstacle_on<'a>(
         None | Some(Unfit::EngineOffline) => {}
         Some(Unfit::FormerNetwork) if stopping().next().is_some() => {}
         Some(Unfit::Resources) => return Obstacle::Resources,
+        Some(Unfit::OldEngine) if let Some(option) = needs.option => {
+            return Obstacle::OldEngine(node, option);
+        }
         Some(_) => return Obstacle::Unsupported,
     }
     // 2. Check the tasks that are going to stay on the node.
@@ -183,7 +208,8 @@ fn obstacle_on<'a>(
     if let Some(reason) = needs.unfit_now(&load_of(&|other| !makes_way(other))) {
         let is_shared =
             |other: &Task| host_ports(other).find(|it| host_ports(task).any(|own| own == *it));
-        let mut holders = assigned().filter(|other| is_wanted(other) && !makes_way(other));
+        let staying = assigned().filter(|other| is_wanted(other));
+        let mut holders = (staying.chain(held.iter().copied())).filter(|other| !makes_way(other));
         let holder = holders.find_map(|other| Some((is_shared(other)?.1, other)));
         return match (reason, holder) {
             (_, Some((port, holder))) => Obstacle::HostPort { port, holder },

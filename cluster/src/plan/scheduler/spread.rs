@@ -9,8 +9,6 @@ use std::{
 use super::{constraint::label_value, load::Load};
 use crate::objects::{Node, Placement};
 
-/// Number of recent task failures after which a node is avoided (swarmkit's value).
-const FAILURE_LIMIT: u32 = 5;
 /// Maximum number of placement preferences. Each adds a level to the tree of nodes.
 const MAX_PREFERENCES: usize = 16;
 
@@ -27,12 +25,11 @@ struct Rank {
 
 impl Rank {
     fn from_load(load: &Load<'_>, position: usize, service_id: &str) -> Rank {
-        let failures = load.failures_of(service_id);
         Rank {
-            is_avoided: failures >= FAILURE_LIMIT,
+            is_avoided: load.is_avoided(service_id),
             tasks_of_service: load.tasks_of(service_id),
             tasks: load.tasks,
-            failures,
+            failures: load.failures_of(service_id),
             position,
         }
     }

@@ -3,6 +3,7 @@
 mod generic;
 mod limitations;
 mod native_limit;
+mod old_engines;
 
 use std::collections::BTreeMap;
 

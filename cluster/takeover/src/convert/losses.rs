@@ -166,6 +166,7 @@ fn effect(kind: Option<Kind>, field: u32) -> Option<Effect> {
         }
         // Docker allocates the networks of a task that has no node yet.
         (Some(Task), 11 | 160 | 170 | 190 | 360 | 370 | 440) => Effect::None,
+        (Some(Task), 480) | (Some(Service), 481) => Effect::None,
         (Some(Task), 290 | 300) => Effect::Checked,
         _ => return None,
     })

@@ -112,6 +112,7 @@ pub(super) fn export(
     (service.spec_changed, service.previous_spec_changed) = (0, 0);
     (service.former_stack, service.former_stack_until) = (String::new(), 0);
     service.known_checks.clear();
+    service.saved_homes.clear();
     if let Some(status) = &mut service.update_status {
         status.versions_only = false;
     }

@@ -118,6 +118,7 @@ fn clear_own_fields(task: &mut Task) {
     task.variables.clear();
     task.origin = 0;
     task.first_reads.clear();
+    task.home = None;
     if let Some(status) = &mut task.status {
         status.contents = None;
         status.exit_health = 0;

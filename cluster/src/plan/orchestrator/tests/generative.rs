@@ -21,7 +21,9 @@ use crate::{
     },
     observed_state,
     plan::{
-        TaskListing, is_current, schedule,
+        TaskListing,
+        homes::tests::volume,
+        is_current, schedule,
         testing::{
             World, container, description, engine_node, global, global_job, native_node,
             replicated, replicated_job, task_spec,
@@ -73,6 +75,8 @@ struct Shape {
     failure_action: i32,
     constrained: bool,
     engine: bool,
+    /// True if a container has a local volume.
+    volume: bool,
     /// Number of units of a generic resource to reserve.
     gpus: i64,
 }
@@ -92,7 +96,7 @@ fn shape() -> impl Strategy<Value = Shape> {
         1 => Just(Kind::GlobalJob)
     ];
     let gpus = prop_oneof![2 => Just(0i64), 1 => 1..4i64];
-    let place = (kinds, 0..6u64, any::<bool>(), any::<bool>(), gpus);
+    let place = (kinds, 0..6u64, any::<bool>(), any::<(bool, bool)>(), gpus);
     (restart, update, place).prop_map(|((condition, max_attempts), update, place)| Shape {
         mode: place.0,
         replicas: place.1,
@@ -106,7 +110,8 @@ fn shape() -> impl Strategy<Value = Shape> {
         parallelism: update.1,
         failure_action: update.2,
         constrained: place.2,
-        engine: place.3,
+        engine: place.3.0,
+        volume: place.3.1,
         gpus: place.4,
     })
 }
@@ -170,6 +175,9 @@ fn spec_of(name: &str, shape: &Shape) -> ServiceSpec {
     }
     if shape.engine {
         container(&mut spec).image = "busybox".to_owned();
+        container(&mut spec)
+            .mounts
+            .extend(shape.volume.then(|| volume("data")));
     }
     let task = task_spec(&mut spec);
     task.restart = Some(RestartPolicy {

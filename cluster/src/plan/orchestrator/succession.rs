@@ -1,0 +1,104 @@
+//! Passes a slot's home to its next task, and keeps an update from stopping a task whose replacement
+//! has no Docker Engine that is new enough.
+
+use super::{Draft, View, global::is_eligible, slot::Slot};
+use crate::{
+    objects::{Home, Node, Service, Task, TaskState, nodes::takes_new_tasks, tasks::is_wanted},
+    observed_state,
+    plan::{
+        Place, build_task,
+        homes::{next_home, preferred_nodes},
+        scheduler::{
+            engine_options::{may_return, required_option, spec_digest},
+            filter::EngineRequirements,
+        },
+    },
+};
+
+/// The highest slot whose home outlasts a scale-down. It limits the size of a service's record.
+const MAX_SAVED_SLOT: u64 = 100;
+
+/// Gives a new task its home.
+pub(super) fn inherit(view: &View<'_>, service: &Service, slot: &Slot<'_>, new: &mut Task) {
+    if !view.state.enforces_versions() {
+        return;
+    }
+    let home = match service.saved_homes.get(&new.slot) {
+        _ if !slot.tasks.is_empty() => next_home(&slot.tasks, view.now),
+        Some(saved) => Some(saved.clone()),
+        None => next_home(&slot.earlier, view.now),
+    };
+    new.home = home.map(Box::new);
+    // The task waits for an upgrade of its node's engine, instead of starting without its data.
+    let Some(option) = required_option(view.state, new.spec()) else {
+        return;
+    };
+    let node = preferred_nodes(new).next().and_then(|id| view.node(id));
+    if let Some(node) = node.filter(|_| new.node_id.is_empty())
+        && option.is_ignored_by(node)
+        && is_eligible(service, node)
+        && !may_return(new, node)
+    {
+        node.id.clone_into(&mut new.node_id);
+    }
+}
+
+/// Saves the home of a slot that a scale-down removes, for when the slot is added again.
+pub(super) fn save_home(
+    view: &View<'_>,
+    service: &Service,
+    slot: &Slot<'_>,
+    draft: &mut Draft<'_>,
+) {
+    let newest = slot.tasks.last().filter(|it| it.slot <= MAX_SAVED_SLOT);
+    if let Some(task) = newest.filter(|_| view.state.enforces_versions()) {
+        let home = next_home(&slot.tasks, view.now);
+        let replaces_one = service.saved_homes.contains_key(&task.slot);
+        if let Some(home) = home.or_else(|| replaces_one.then(Home::default)) {
+            draft.changes.save_home(task, home);
+        }
+    }
+}
+
+/// Returns true if a task needs a newer engine than every node that could take it has. Its
+/// predecessor then keeps running, regardless of the update order.
+pub(super) fn lacks_engine(view: &View<'_>, service: &Service, task: &Task) -> bool {
+    let option = required_option(view.state, task.spec());
+    let Some(option) = option.filter(|_| observed_state(task) < TaskState::Assigned) else {
+        return false;
+    };
+    // The version of an engine that is offline is unknown, which must not end the wait.
+    let engine = EngineRequirements::from_spec(task.spec(), view.state);
+    let could_take = |node: &Node| {
+        takes_new_tasks(node)
+            && engine.are_met_by(node)
+            && (!option.is_ignored_by(node) || may_return(task, node))
+            && is_eligible(service, node)
+    };
+    match view.node(&task.node_id) {
+        Some(node) => !could_take(node),
+        None => !view.state.nodes().any(|node| could_take(node)),
+    }
+}
+
+/// Like [`lacks_engine`], for the task that a slot would get now.
+pub(super) fn next_lacks_engine(view: &View<'_>, service: &Service, slot: &Slot<'_>) -> bool {
+    let is_possible = matches!(slot.place, Place::Slot(_))
+        && required_option(view.state, service.spec().task()).is_some();
+    is_possible
+        && build_task(service, None, &slot.place, String::new(), view.now).is_ok_and(|mut task| {
+            inherit(view, service, slot, &mut task);
+            lacks_engine(view, service, &task)
+        })
+}
+
+/// Returns true if a node has a global service's task, and its engine is too old for a replacement.
+pub(super) fn keeps_global_task(view: &View<'_>, service: &Service, node: &Node) -> bool {
+    let spec = service.spec().task();
+    let is_kept = |task: &Task| {
+        observed_state(task) < TaskState::Assigned || spec_digest(task.spec()) != spec_digest(spec)
+    };
+    required_option(view.state, spec).is_some_and(|option| option.is_ignored_by(node))
+        && (view.state.tasks_of_node(&node.id))
+            .any(|task| task.service_id == service.id && is_wanted(task) && is_kept(task))
+}

@@ -1,0 +1,210 @@
+//! Returns tasks to the nodes that have their volumes, before any other task is placed.
+
+use std::collections::{BTreeSet, HashMap};
+
+use time::{Duration, OffsetDateTime};
+
+use super::{
+    addresses::Addresses,
+    assign_to,
+    filter::{TaskRequirements, Unfit},
+    load::{Fleet, Load},
+    set_wait_reason,
+};
+use crate::{
+    State, is_final,
+    objects::{
+        Availability, NodeState, Task, TaskState,
+        nodes::{PLUGIN_ENGINE_LOST, has_availability, has_limitation, is_member, node_state},
+        tasks::is_wanted,
+    },
+    observed_state,
+    plan::{
+        changes::Changes,
+        homes::{
+            preferred_nodes,
+            volumes::{data_volumes, writable_volumes},
+        },
+        orchestrator::{restarting_tasks, stop_deadline},
+        task::created_at,
+    },
+};
+
+/// How long a task waits for its node's engine to restart, or for other slots' tasks to stop there.
+const HOME_TIMEOUT: Duration = Duration::seconds(30);
+
+/// Returns these services' exited tasks whose resources are held for their replacements.
+pub(super) fn holders<'a>(state: &'a State, services: &BTreeSet<&str>) -> Vec<&'a Task> {
+    let services = services.iter().filter_map(|id| state.service(id));
+    let services = services.filter(|service| {
+        let spec = service.spec().task();
+        let competes = spec.resources().reservations.is_some()
+            || spec.placement().max_replicas > 0
+            || !service.endpoint().ports.is_empty();
+        competes && writable_volumes(spec).next().is_some()
+    });
+    let exited = services.flat_map(|it| restarting_tasks(state, it));
+    let with_data = exited.filter(|task| data_volumes(task).next().is_some());
+    with_data.collect()
+}
+
+/// What a task does about a node that has its data.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Choice {
+    Return,
+    /// The node is about to be able to run the task.
+    Wait,
+    Leave,
+}
+
+/// The tasks that are assigned to a node and haven't terminated.
+#[derive(Default)]
+struct Occupants<'a> {
+    by_slot: HashMap<(&'a str, u64), Vec<&'a Task>>,
+    is_one_stopping: bool,
+}
+
+/// One run's decisions for the tasks that have a home.
+pub(super) struct Returns<'a> {
+    state: &'a State,
+    now: OffsetDateTime,
+    /// By index in `Fleet::loads`, for the nodes that were needed so far.
+    occupants: HashMap<usize, Occupants<'a>>,
+    /// The tasks that wait for a node, with the node's index.
+    waiting: Vec<(&'a Task, usize)>,
+}
+
+impl<'a> Returns<'a> {
+    /// Holds the resources of the tasks that are in their restart delay.
+    pub(super) fn new(
+        state: &'a State,
+        services: &BTreeSet<&str>,
+        fleet: &mut Fleet<'a>,
+        now: OffsetDateTime,
+    ) -> Returns<'a> {
+        for task in holders(state, services) {
+            if let Some(position) = fleet.position(&task.node_id) {
+                fleet.loads[position].hold(task);
+            }
+        }
+        Returns {
+            state,
+            now,
+            occupants: HashMap::new(),
+            waiting: Vec::new(),
+        }
+    }
+
+    /// Assigns a group's tasks to their homes. Only the tasks that need another node stay in the
+    /// group.
+    pub(super) fn place(
+        &mut self,
+        tasks: &mut Vec<&'a Task>,
+        fleet: &mut Fleet<'a>,
+        addresses: &mut Addresses<'a>,
+        changes: &mut Changes,
+    ) {
+        let first = (tasks.iter().copied()).find(|task| preferred_nodes(task).next().is_some());
+        let Some(needs) = first.and_then(|task| TaskRequirements::from_task(task, self.state))
+        else {
+            return;
+        };
+        tasks.retain(|&task| {
+            let is_free = task.node_id.is_empty();
+            let homes = preferred_nodes(task).filter(|id| is_free || *id == task.node_id);
+            for id in homes {
+                let Some(position) = fleet.position(id) else {
+                    continue;
+                };
+                let load = &mut fleet.loads[position];
+                match self.choose(task, &needs, load, position) {
+                    Choice::Leave => continue,
+                    // A task that can't move gets the usual reason for its wait.
+                    Choice::Wait if !is_free => continue,
+                    _ if !changes.has_capacity() => {}
+                    // This isn't an error, which Docker's progress bars would print.
+                    Choice::Wait => set_wait_reason(task, Default::default(), self.now, changes),
+                    Choice::Return => {
+                        let networks = addresses.networks_of(task);
+                        if addresses.take(&networks, load.node).is_err() {
+                            continue;
+                        }
+                        assign_to(task, load, self.now, changes);
+                        return false;
+                    }
+                }
+                self.waiting.push((task, position));
+                return false;
+            }
+            true
+        });
+    }
+
+    /// Holds the resources of the waiting tasks. This comes last, because their predecessors may
+    /// still have the same resources, and the sum would keep other tasks from returning.
+    pub(super) fn finish(self, fleet: &mut Fleet<'a>) {
+        for (task, position) in self.waiting {
+            fleet.loads[position].hold(task);
+        }
+    }
+
+    fn choose(
+        &mut self,
+        task: &'a Task,
+        needs: &TaskRequirements<'_>,
+        load: &Load<'a>,
+        position: usize,
+    ) -> Choice {
+        let (state, now, node) = (self.state, self.now, load.node);
+        let is_available = is_member(node)
+            && has_availability(node, Availability::Active)
+            && node_state(node) != NodeState::Down;
+        if !is_available || !needs.allows(node) || load.is_avoided(&task.service_id) {
+            return Choice::Leave;
+        }
+        let occupants = self.occupants.entry(position);
+        let occupants = occupants.or_insert_with(|| Occupants::from_node(state, &node.id));
+        let old = occupants.by_slot.get(&(&*task.service_id, task.slot));
+        let old = old.map_or(&[][..], Vec::as_slice);
+        // Two tasks must not write to one volume. A prepared task starts once the old one stops.
+        let is_prepared = task.desired_state() < TaskState::Running;
+        let stops_first = |old: &&Task| {
+            if is_wanted(old) {
+                is_prepared
+            } else {
+                stop_deadline(old).is_some_and(|deadline| now < deadline)
+            }
+        };
+        if !old.iter().all(stops_first) {
+            return Choice::Leave;
+        }
+        // A node is neither ready nor down while it reconnects, such as to a new leader.
+        let is_ready = node_state(node) == NodeState::Ready;
+        let is_new = now - created_at(task) < HOME_TIMEOUT;
+        match needs.unfit_if_available(load) {
+            None if is_ready && (is_prepared || old.is_empty()) => Choice::Return,
+            None => Choice::Wait,
+            Some(
+                Unfit::Resources | Unfit::HostPort | Unfit::MaxReplicas | Unfit::FormerNetwork,
+            ) if !old.is_empty() || is_new && occupants.is_one_stopping => Choice::Wait,
+            Some(Unfit::EngineOffline) if is_new && !has_limitation(node, PLUGIN_ENGINE_LOST) => {
+                Choice::Wait
+            }
+            Some(_) => Choice::Leave,
+        }
+    }
+}
+
+impl<'a> Occupants<'a> {
+    fn from_node(state: &'a State, node_id: &str) -> Occupants<'a> {
+        let mut occupants = Occupants::default();
+        for task in state.tasks_of_node(node_id) {
+            if observed_state(task) >= TaskState::Assigned && !is_final(task) {
+                occupants.is_one_stopping |= !is_wanted(task);
+                let slot = occupants.by_slot.entry((&task.service_id, task.slot));
+                slot.or_default().push(task);
+            }
+        }
+        occupants
+    }
+}
