@@ -33,6 +33,7 @@ use crate::{
         enums::SharedEnum,
         node::node_generic,
         node_text::node_text,
+        volumes::with_left_volumes,
     },
     services::{port, task_spec},
 };
@@ -272,7 +273,7 @@ fn select(
     };
     let mut listing = TaskListing::new(state);
     let show = |task: &Arc<Task>| {
-        let mut task = Arc::clone(task);
+        let mut task = with_left_volumes(state, Arc::clone(task));
         // Only progress displays use the `_up-to-date` filter. They would take a failed task that
         // is `ready` for one that is about to start.
         let desired_state = if only_current {
@@ -352,6 +353,7 @@ async fn inspect(
     let find = move |state: &State| {
         let task = found(scope.find::<Task>(state, &id), "task", &id)?;
         let desired_state = TaskListing::new(state).desired_state(&task);
+        let task = with_left_volumes(state, task);
         Ok::<_, ApiError>((
             ShownTask {
                 task,

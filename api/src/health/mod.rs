@@ -25,6 +25,7 @@ mod sources;
 #[cfg(test)]
 mod tests;
 mod urgency;
+mod volumes;
 mod watch;
 
 use std::collections::BTreeMap;
@@ -144,6 +145,7 @@ pub(crate) fn diagnose(
         if let Some(state) = state {
             let adjust = |finding| urgency::in_context(inputs, state, finding);
             *findings = std::mem::take(findings).into_iter().map(adjust).collect();
+            volumes::add_cautions(inputs, state, findings);
         }
         findings.sort_by_key(order);
     }

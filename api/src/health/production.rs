@@ -3,7 +3,8 @@
 
 use waxseal_api_types::{WarningCode as Code, findings::Finding};
 use waxseal_cluster::{
-    RELEASE_0_4_LEVEL, State, counted, escape_for_display, is_final, is_waxseal_node, network_name,
+    RELEASE_0_4_LEVEL, State, abridged, counted, escape_for_display, is_final, is_waxseal_node,
+    network_name,
     objects::{NativePolicy, Network, Node, Service, Task},
     plan::{
         PLUGIN_ROOTLESS, breaks_native_policy, has_limitation, is_attachment, is_wanted,
@@ -13,9 +14,11 @@ use waxseal_cluster::{
 };
 use waxseal_secrets::variables::plaintext_password;
 
-use super::{Inputs, Refine, finding, node_subject, subject};
+use super::{Inputs, Refine, finding, node_subject, subject, volumes};
+use crate::json::volumes::describe;
 
 const MIN_MANAGERS: usize = 3;
+const MAX_NAMED_VOLUMES: usize = 3;
 const ON_WORKERS: &str = "node.role==worker";
 
 pub(super) fn check(inputs: &Inputs, state: &State, findings: &mut Vec<Finding>) {
@@ -106,6 +109,17 @@ fn application_task(inputs: &Inputs, state: &State, node: &Node) -> Option<Findi
     placement.constraints.push(ON_WORKERS.to_owned());
     let name = shell_word(service_name(&moved));
     let mut fix = format!("run waxseal service update --constraint-add {ON_WORKERS} {name}");
+    let mut data = volumes::at_risk(inputs, state, &moved);
+    data.retain(|it| (state.node(&it.node_id)).is_some_and(|node| node.manager_status.is_some()));
+    if !data.is_empty() {
+        let data = Vec::from_iter(data.iter().map(|it| describe(state, it)));
+        fix = format!(
+            "scale service {name} to 0, and copy {} to a worker, because a volume stays behind when \
+             its task moves; then keep the service on the workers that have its data, such as with \
+             waxseal service update --constraint-add node.id==WORKER_ID {name}, and scale it up",
+            abridged(&data, MAX_NAMED_VOLUMES)
+        );
+    }
     if unplaceable(state, &moved, inputs.now).is_some() {
         fix = format!(
             "add a worker that can run this service first (waxseal swarm join-token worker); only \

@@ -1,5 +1,6 @@
 //! Tests the findings that are too expensive to produce with real processes, and who sees what.
 
+mod volumes;
 mod watch;
 
 use std::{collections::BTreeMap, sync::Arc};
@@ -39,6 +40,7 @@ struct World {
     reported: Vec<String>,
     containers: Vec<ContainerProblem>,
     refreshes: BTreeMap<String, RefreshReport>,
+    production: bool,
 }
 
 impl World {
@@ -50,6 +52,7 @@ impl World {
             reported: Vec::new(),
             containers: Vec::new(),
             refreshes: BTreeMap::new(),
+            production: false,
         }
     }
 
@@ -79,6 +82,7 @@ impl World {
         let inputs = Inputs {
             request: &Request {
                 grant,
+                production: self.production,
                 ..Request::new(Reach::Leader)
             },
             now: self.cluster.now(),

@@ -9,3 +9,4 @@ pub(crate) mod node_text;
 pub(crate) mod payload;
 pub(crate) mod swarm;
 pub(crate) mod swarm_update;
+pub(crate) mod volumes;

@@ -4,9 +4,13 @@ use time::OffsetDateTime;
 use waxseal_cluster::{
     State,
     access::EFFECTIVE_LABEL,
+    counted,
     identity::{LABEL as IDENTITY_LABEL, is_identity_label},
-    objects::{Service, ServiceSpec, config_reference::Target, generic_resource::Resource},
-    plan::{is_host_image, is_job, unplaceable},
+    objects::{
+        Service, ServiceSpec, config_reference::Target, generic_resource::Resource,
+        service_spec::Mode,
+    },
+    plan::{is_host_image, is_job, required_option, satisfies_all, unplaceable},
     variables::{LABEL as VARIABLES_LABEL, is_variable_label},
 };
 
@@ -48,7 +52,7 @@ pub(super) fn warnings(
         }),
         state.dropped_names_warning(spec),
         state.restored_settings_warning(spec),
-        unschedulable_warning(state, &service, now),
+        unschedulable_warning(state, &service, now).or_else(|| old_engines(state, &service)),
     ];
     let mistakes = file_modes(spec).into_iter().chain(unused_labels(spec));
     let warnings = warnings.into_iter().flatten();
@@ -169,6 +173,24 @@ fn self_asserted(spec: &ServiceSpec) -> Option<String> {
          node.labels.KEY==VALUE, node.role, or node.id"
             .to_owned()
     })
+}
+
+/// Warns about the nodes that a global service can't use, because the CLI keeps waiting for them.
+fn old_engines(state: &State, service: &Service) -> Option<String> {
+    let (mode, spec) = (&service.spec().mode, service.spec().task());
+    let is_global = matches!(mode, Some(Mode::Global(_) | Mode::GlobalJob(_)));
+    let option = required_option(state, spec).filter(|_| is_global)?;
+    let old = state.nodes().filter(|node| {
+        option.is_ignored_by(node) && satisfies_all(&spec.placement().constraints, node)
+    });
+    let count = Some(old.count()).filter(|count| *count > 0)?;
+    Some(format!(
+        "Docker Engine is too old for {} on {}, where new or changed tasks won't start; upgrade \
+         to {} or later",
+        option.name,
+        counted(count, "node"),
+        option.since
+    ))
 }
 
 /// Warns if no existing node can run the service's tasks.

@@ -277,6 +277,12 @@ pub enum WarningCode {
     PlaintextPassword,
     /// A service's tasks run without the variables that its labels request.
     VariablesMissing,
+    /// A task moved to another node within the last week, and its local volume stayed behind. After
+    /// a day, this is a notice.
+    VolumeLeftBehind,
+    /// A task runs on a Docker Engine that is too old for one of its options. This is a notice
+    /// unless it is a mount or security option.
+    OptionIgnored,
     /// A manager was revoked or forcibly removed, and keys that it had are still in use.
     KeysExposed,
     /// The last backup requires an old unlock key, or restoring it would disconnect the workers or
@@ -491,6 +497,8 @@ mod tests {
         (WarningCode::UnencryptedNetwork, "unencrypted_network"),
         (WarningCode::PlaintextPassword, "plaintext_password"),
         (WarningCode::VariablesMissing, "variables_missing"),
+        (WarningCode::VolumeLeftBehind, "volume_left_behind"),
+        (WarningCode::OptionIgnored, "option_ignored"),
         (WarningCode::KeysExposed, "keys_exposed"),
         (WarningCode::BackupOutdated, "backup_outdated"),
         (

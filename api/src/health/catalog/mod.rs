@@ -238,6 +238,11 @@ pub(super) fn entry(code: Code) -> Entry {
              encrypted"),
         Code::VariablesMissing => (Warning, Public, "",
             "A service runs without its variables from secrets", "correct or remove its labels"),
+        Code::VolumeLeftBehind => (Warning, Public, "", "A task moved without its volume",
+            "if the task needs that data, stop the service and copy the volume to the new node, or \
+             change the service's constraints to move it back; otherwise, you don't need to act"),
+        Code::OptionIgnored => (Warning, Public, "", "Docker Engine ignores a service's option",
+            "upgrade that node's Docker Engine, or remove the option from the service"),
         Code::PlaintextPassword => (Notice, Admin, "",
             "A service may have passwords in plaintext",
             "move each value to a secret, and add the service label waxseal.env.NAME=TARGET; \

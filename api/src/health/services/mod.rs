@@ -2,6 +2,7 @@
 
 mod causes;
 mod obstacles;
+mod options;
 
 use waxseal_api_types::{
     WarningCode as Code,
@@ -24,7 +25,9 @@ use waxseal_cluster::{
     service_name, shell_word, variables,
 };
 
-use super::{Inputs, Refine, finding, secrets::roll_back, subject, urgency::STEP_TIME, watch};
+use super::{
+    Inputs, Refine, finding, secrets::roll_back, subject, urgency::STEP_TIME, volumes, watch,
+};
 
 /// The port on which engines exchange network information.
 const GOSSIP_PORT: u32 = 7946;
@@ -49,6 +52,8 @@ pub(super) fn check(inputs: &Inputs, state: &State, due: &[String], findings: &m
             .into_iter()
             .chain(paused)
             .chain(missing_variables(state, service))
+            .chain(volumes::left_behind(inputs, state, service))
+            .chain(options::ignored(state, service))
             .chain(port_conflict(service, &reserved));
         findings.extend(found.map(|finding| finding.about(subject("service", &service.id, name))));
     }

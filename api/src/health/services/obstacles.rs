@@ -9,7 +9,7 @@ use waxseal_cluster::{
     service_name, shell_word,
 };
 
-use crate::health::Inputs;
+use crate::health::{Inputs, volumes};
 
 const MAX_NAMED_VALUES: usize = 5;
 
@@ -36,7 +36,7 @@ pub(super) fn explain(
         Some(Mode::Global(_) | Mode::GlobalJob(_)) => fix.to_owned(),
         _ => format!(
             "{fix}; otherwise, add a node that can run the task{}",
-            data_caution(service)
+            data_caution(inputs, state, service)
         ),
     };
     let quoted = |fix: &str| (status.to_owned(), or_add_node(fix));
@@ -57,7 +57,7 @@ pub(super) fn explain(
                 format!("run waxseal status on {label} to see why"),
             )
         }
-        Obstacle::Constraints => constraints(state, service),
+        Obstacle::Constraints => constraints(inputs, state, service),
         Obstacle::Predecessor => (
             format!(
                 "{status}; the old task keeps running, because the update order is start-first"
@@ -89,6 +89,16 @@ pub(super) fn explain(
         Obstacle::MaxReplicas => {
             quoted("reduce the number of replicas, or raise the service's --replicas-max-per-node")
         }
+        Obstacle::OldEngine(node, option) => {
+            let (label, what, since) = (state.node_label(node), option.name, option.since);
+            (
+                format!("the Docker Engine on {label} is too old, and would ignore {what}"),
+                format!(
+                    "upgrade Docker Engine on {label} to {since} or later, or remove {what} from \
+                     the service"
+                ),
+            )
+        }
         Obstacle::Unsupported => quoted("correct the cause of that error"),
         Obstacle::Queued => {
             quoted("check whether another job's task is stuck, because this job is waiting for it")
@@ -101,7 +111,7 @@ pub(super) fn explain(
 }
 
 /// Names the constraint that no node satisfies, and the values that the nodes have instead.
-fn constraints(state: &State, service: &Service) -> (String, String) {
+fn constraints(inputs: &Inputs, state: &State, service: &Service) -> (String, String) {
     let (spec, name) = (service.spec().task(), shell_word(service_name(service)));
     let texts = &spec.placement().constraints;
     let parsed = parse_constraints(texts).unwrap_or_default();
@@ -128,7 +138,7 @@ fn constraints(state: &State, service: &Service) -> (String, String) {
             "OLD".to_owned(),
         ),
     };
-    let caution = data_caution(service);
+    let caution = data_caution(inputs, state, service);
     let fix = format!(
         "if a constraint is wrong, run docker service update --constraint-rm {wrong} \
          --constraint-add NEW {name}; otherwise, label or add a node so that it matches{caution}"
@@ -136,10 +146,13 @@ fn constraints(state: &State, service: &Service) -> (String, String) {
     (reason, fix)
 }
 
-/// Returns a warning to append to a fix that can move a service to another node.
-fn data_caution(service: &Service) -> &'static str {
+/// Returns a warning to append to a fix that can move a service to another node. The volumes that
+/// its tasks have already used are named by [`volumes::add_cautions`] instead.
+fn data_caution(inputs: &Inputs, state: &State, service: &Service) -> &'static str {
     let mut mounts = service.spec().task().container().mounts.iter();
-    if mounts.any(|it| matches!(it.r#type(), mount::Type::Volume | mount::Type::Bind)) {
+    if mounts.any(|it| matches!(it.r#type(), mount::Type::Volume | mount::Type::Bind))
+        && volumes::at_risk(inputs, state, service).is_empty()
+    {
         "; keep the service on the node that has its data, because volumes and bind mounts don't move"
     } else {
         ""

@@ -15,6 +15,8 @@ const NOT_SIMULATED: &[Code] = &[
     Code::EngineAuthorizationBypassed,
     Code::ContainerNotRunning,
     Code::ContainerUnmanaged,
+    Code::VolumeLeftBehind,
+    Code::OptionIgnored,
     Code::InstructionIgnored,
     Code::OverlayPortsClosed,
     Code::OverlaySourceDiffers,
