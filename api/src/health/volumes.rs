@@ -69,33 +69,27 @@ pub(super) fn at_risk(inputs: &Inputs, state: &State, service: &Service) -> Vec<
 /// Names the volumes in every fix that can move a task. Even a fix that only replaces a task moves
 /// it if the update order is `start-first`, or if its node can't start the replacement.
 pub(super) fn add_cautions(inputs: &Inputs, state: &State, findings: &mut [Finding]) {
-    if !findings.iter().any(|found| may_move_tasks(found.code)) {
-        return;
-    }
-    // The descriptions of the volumes, by the ID of their service and by the ID of their node.
-    let mut known: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
-    for service in (state.services()).filter(|it| inputs.scope().sees::<Service>(state, it)) {
-        for volumes in at_risk(inputs, state, service) {
-            let text = describe(state, &volumes);
-            for id in [service.id.clone(), volumes.node_id] {
-                known.entry(id).or_default().insert(text.clone());
-            }
-        }
-    }
     for found in findings.iter_mut().filter(|it| may_move_tasks(it.code)) {
         let id = found.subject.id.as_str();
-        let ids: Vec<&str> = match found.subject.kind.as_str() {
+        let is_node = found.subject.kind == "node";
+        let ids: BTreeSet<&str> = match found.subject.kind.as_str() {
             "secret" => state.services_using(PayloadId::secret(id)).collect(),
             "config" => state.services_using(PayloadId::config(id)).collect(),
-            "service" | "node" => vec![id],
+            "service" => BTreeSet::from([id]),
+            "node" => (state.tasks_of_node(id).map(|it| it.service_id.as_str())).collect(),
             // The other findings that replace tasks are about identities.
             _ => (state.services())
                 .filter(|it| identity::settings_of(it.spec()).is_some())
                 .map(|it| it.id.as_str())
                 .collect(),
         };
-        let volumes = ids.into_iter().filter_map(|id| known.get(id)).flatten();
-        let volumes = Vec::from_iter(BTreeSet::from_iter(volumes.map(String::as_str)));
+        let services = ids.into_iter().filter_map(|id| state.service(id));
+        let volumes = services
+            .filter(|it| inputs.scope().sees::<Service>(state, it))
+            .flat_map(|it| at_risk(inputs, state, it))
+            .filter(|volumes| !is_node || volumes.node_id == id)
+            .map(|volumes| describe(state, &volumes));
+        let volumes = Vec::from_iter(BTreeSet::from_iter(volumes));
         if !volumes.is_empty() {
             let volumes = abridged(&volumes, MAX_NAMED);
             found.fix += &format!("; a task that moves to another node leaves {volumes} behind");
