@@ -153,7 +153,8 @@ async fn the_production_checklist_does_not_move_a_service_off_its_volume() {
     });
     let fix = world.find(Code::TasksOnManager).unwrap().fix;
     assert!(
-        fix.starts_with("scale service db to 0, and copy volume pg-1 on node "),
+        fix.contains("scale service db to 0, and copy volume pg-1 on node ")
+            && !fix.contains("node.role"),
         "{fix}"
     );
 }
