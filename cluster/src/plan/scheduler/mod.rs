@@ -31,14 +31,15 @@ use super::{
     build_task,
     changes::{Changes, join_turns},
     check_outgoing_task,
-    homes::preferred_nodes,
+    homes::{next_home, preferred_nodes},
     task::{Place, created_at},
 };
 use crate::{
     State, Watchlist,
     objects::{
-        Service, Task, TaskChange, TaskOrigin, TaskState, TaskStatus, service_spec::Mode,
-        tasks::claims_resources,
+        Service, Task, TaskChange, TaskOrigin, TaskState, TaskStatus,
+        service_spec::Mode,
+        tasks::{claims_resources, is_wanted},
     },
     observed_state, timestamp,
 };
@@ -131,7 +132,12 @@ pub fn unplaceable(state: &State, service: &Service, now: OffsetDateTime) -> Opt
     }
     let cluster = state.cluster().map(AsRef::as_ref);
     // Invalid specs are rejected elsewhere.
-    let task = build_task(service, cluster, &Place::Slot(1), String::new(), now).ok()?;
+    let mut task = build_task(service, cluster, &Place::Slot(1), String::new(), now).ok()?;
+    // A replacement with an unchanged spec may return to an older engine.
+    let current = state.tasks_of_service(&service.id).find(|it| is_wanted(it));
+    task.home = current
+        .and_then(|it| next_home(&[&**it], now))
+        .map(Box::new);
     let needs = TaskRequirements::from_task(&task, state)?;
     // Node load matters only for tasks with reservations or host ports.
     let claiming = &state.task_index.claiming;

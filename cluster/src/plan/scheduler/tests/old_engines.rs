@@ -18,7 +18,8 @@ use crate::{
         Obstacle, ShortfallCause,
         homes::tests::{crash, force, roll_back, set_availability, set_level, volume},
         ignored_options, obstacle_on_available_nodes, stalled_update,
-        testing::{World, container, engine, engine_node, global, replicated_job},
+        testing::{World, container, engine, engine_node, global, replicated, replicated_job},
+        unplaceable,
     },
 };
 
@@ -248,4 +249,13 @@ fn a_global_update_skips_an_old_engine_until_it_is_upgraded() {
     upgrade(&mut world, "n1");
     upgrade(&mut world, "n3");
     assert_eq!(running(&world), ["web:2@n1", "web:2@n2", "web:2@n3"]);
+}
+
+#[test]
+fn only_a_changed_spec_is_predicted_to_stay_pending() {
+    let world = from_earlier_release(replicated("web", 1));
+    let mut service = world.service("web").clone();
+    assert_eq!(unplaceable(&world.state, &service, world.now), None);
+    container(service.spec.as_mut().unwrap()).image = "web:2".to_owned();
+    assert!(unplaceable(&world.state, &service, world.now).is_some());
 }
