@@ -3,14 +3,14 @@
 use prost::Message;
 use time::OffsetDateTime;
 
-use super::{MAX_TASK_BYTES, Place, build_task};
+use super::{MAX_TASK_BYTES, Place, build_task, homes::MAX_HOME_BYTES};
 use crate::{
     Refusal, State,
     objects::{Service, ServiceSpec, references::payloads_of},
 };
 
-/// Space for the IDs, numbers, and times that the leader adds to a new task.
-const FIXED_BYTES: usize = 1024;
+/// Space for the IDs, numbers, times, and home that the leader adds to a new task.
+const FIXED_BYTES: usize = 1024 + MAX_HOME_BYTES;
 /// Space for what a task inherits from its predecessor about one secret or config.
 const REFERENCE_BYTES: usize = 128;
 /// Space for a port's assigned number, in addition to a second copy of the port's settings.

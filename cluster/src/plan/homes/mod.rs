@@ -34,6 +34,9 @@ const MAX_LEFT_SITES: usize = 2;
 const MAX_VOLUMES: usize = 8;
 /// A volume's name is a directory name, so it can't be longer.
 const MAX_SOURCE_BYTES: usize = 255;
+/// The largest encoded size of a [`Home`]. A site needs at most 128 bytes in addition to its volumes.
+pub(super) const MAX_HOME_BYTES: usize =
+    (2 + MAX_LEFT_SITES) * (MAX_VOLUMES * (MAX_SOURCE_BYTES + 3) + 128);
 
 /// A slot's volumes on one node.
 #[derive(Clone, Debug, PartialEq, Eq)]
