@@ -27,7 +27,7 @@ const INFO_REQUESTS: usize = 200;
 /// Time for activity to settle after the joins.
 const SETTLE: Duration = Duration::from_secs(2);
 /// How long an update monitors its tasks.
-const MONITOR: Duration = Duration::from_millis(500);
+const MONITOR: Duration = Duration::from_millis(300);
 /// The manager has finished when it is idle for this long, which exceeds its pauses and `MONITOR`.
 const QUIET: Duration = Duration::from_millis(600);
 /// Timeout for each step.
@@ -166,14 +166,17 @@ fn cost(
     work: impl FnOnce(&mut Host) -> Result<()>,
 ) -> Result<Duration> {
     let pid = server.pid()?;
+    let idle_start = ThreadTimes::read(pid)?;
+    host.rest(QUIET);
     let before = ThreadTimes::read(pid)?;
+    // Even an idle manager responds to heartbeats.
+    let idle_limit = before.since(&idle_start) + QUIET / 10;
     work(host)?;
     let mut last = ThreadTimes::read(pid)?;
     for _ in 0..PATIENCE.as_millis() / QUIET.as_millis() {
         host.rest(QUIET);
         let now = ThreadTimes::read(pid)?;
-        // Heartbeats take less than this.
-        if now.since(&last) < QUIET / 10 {
+        if now.since(&last) < idle_limit {
             return Ok(now.since(&before));
         }
         last = now;
