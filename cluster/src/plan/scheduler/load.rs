@@ -203,7 +203,7 @@ impl<'a> Fleet<'a> {
     }
 }
 
-/// Checks that each service's fleet agrees with a fleet of all tasks, in all that matters to it.
+/// Checks that each waiting service sees the same loads as it would in a fleet of all tasks.
 #[cfg(test)]
 pub(in crate::plan) fn assert_fleets_are_complete(state: &State, now: OffsetDateTime) {
     let full = Fleet::with_tasks(state, state.tasks().map(AsRef::as_ref), now);
