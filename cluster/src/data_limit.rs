@@ -21,7 +21,7 @@ const MEMORY_SHARE: u64 = 4;
 /// a key with its certificate chain. An object keeps only a limited number of versions.
 const SMALL_VERSION_BYTES: usize = 16 * 1024;
 
-/// How much data the secrets and configs have, and how much they may have.
+/// The total size of the data in secrets and configs, and its limit.
 #[derive(Clone, Copy)]
 pub struct DataUsage<'a> {
     /// See [`State::data_bytes`].
@@ -56,7 +56,7 @@ struct Addition<'a> {
 
 enum Target<'a> {
     NewObject,
-    /// A new object that continues with the value that was retained when it was removed.
+    /// A recreated object that reuses the value that was retained when the original was removed.
     Retained,
     /// A new version of the object with this ID.
     Version(&'a str),

@@ -46,7 +46,7 @@ pub fn unlock_history(text: &str) -> Option<(Vec<Unlocked>, String)> {
     Some((entries, encoded))
 }
 
-/// Parses a netlink response in every way, and returns its interface names.
+/// Runs every netlink parser on a response, and returns its interface names.
 pub fn interface_names(response: &[u8]) -> io::Result<Vec<String>> {
     let _ = waxseal_net::addresses::parse_dump_part(response, &mut Vec::new());
     let _ = waxseal_net::routes::parse_dump_part(response, &mut Vec::new());

@@ -274,8 +274,8 @@ fn select(
     let mut listing = TaskListing::new(state);
     let show = |task: &Arc<Task>| {
         let mut task = with_left_volumes(state, Arc::clone(task));
-        // Only progress displays use the `_up-to-date` filter. They would take a failed task that
-        // is `ready` for one that is about to start.
+        // Only progress displays use the `_up-to-date` filter. They would mistake a failed task
+        // with the desired state `ready` for a task that is about to start.
         let desired_state = if only_current {
             task.desired_state()
         } else {

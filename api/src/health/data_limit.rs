@@ -1,4 +1,4 @@
-//! The rule for how much data the secrets and configs have.
+//! The rule that checks the total size of secrets and configs.
 
 use waxseal_api_types::{
     WarningCode as Code,

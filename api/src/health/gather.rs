@@ -68,8 +68,8 @@ pub async fn check(node: &dyn NodeControl, store: &dyn Store, request: &Request)
     check_due(node, store, request, &Mutex::default()).await
 }
 
-/// Like [`check`], for a request that is repeated. Healthy services are checked again only after
-/// they have changed. A watchlist must always be used with the same request.
+/// Like [`check`], for a repeated request. Healthy services are checked again only after they have
+/// changed. A watchlist must always be used with the same request.
 pub(crate) async fn check_due(
     node: &dyn NodeControl,
     store: &dyn Store,

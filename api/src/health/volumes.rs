@@ -17,7 +17,7 @@ use waxseal_cluster::{
 use super::{Inputs, Refine, finding};
 use crate::json::volumes::{describe, node_label};
 
-/// After this long, someone has probably noticed if a service lacks its data.
+/// After this long, someone would probably have noticed that a service's data is missing.
 const WARNING_TIME: Duration = Duration::DAY;
 const MAX_NAMED: usize = 3;
 
@@ -97,7 +97,7 @@ pub(super) fn add_cautions(inputs: &Inputs, state: &State, findings: &mut [Findi
     }
 }
 
-/// Returns true if a code's fix updates a service, replaces a task, or takes a node's tasks away.
+/// Returns true if a code's fix updates a service, replaces a task, or moves tasks off a node.
 #[rustfmt::skip]
 fn may_move_tasks(code: Code) -> bool {
     use Code::*;
@@ -115,7 +115,8 @@ fn may_move_tasks(code: Code) -> bool {
     )
 }
 
-/// Returns each slot's running task, or else its newest. A global service's tasks never move.
+/// Returns each slot's running task, or its newest task if none is running. A global service's
+/// tasks never move.
 fn latest_tasks<'a>(state: &'a State, service: &Service) -> Vec<&'a Task> {
     let spec = service.spec();
     let is_replicated = matches!(

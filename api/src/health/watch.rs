@@ -18,7 +18,8 @@ pub(super) fn services<'a>(
     (services.map(AsRef::as_ref)).filter(|service| !service.pending_delete)
 }
 
-/// Puts the checked services to rest, unless they have a finding or could get one without changing.
+/// Marks the checked services as resting, so that later checks skip them. A service stays due if it
+/// has a finding, or could get a finding without changing.
 pub(super) fn rest_healthy(
     state: &State,
     checked: &[String],

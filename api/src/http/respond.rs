@@ -10,7 +10,7 @@ use crate::http::{APPLICATION_JSON, error::ApiError};
 
 /// Initial buffer size. Most objects fit after it grows once or twice.
 const INITIAL_BUFFER_BYTES: usize = 512;
-/// Size at which a part of a large list is sent. Smaller parts would need more writes.
+/// Chunk size for sending a large list. Smaller chunks would need more writes.
 const LIST_CHUNK_BYTES: usize = 256 << 10;
 
 /// Responds with `value` as JSON followed by a newline, as Docker Engine does.
@@ -26,8 +26,8 @@ pub(crate) fn list<T: Serialize>(
     rendered(StatusCode::OK, |serializer| serializer.collect_seq(values))
 }
 
-/// Like [`list`], but serializes each value only when the client is ready for it, so a long list
-/// never exists as text. `write` appends one value to the buffer.
+/// Like [`list`], but serializes each value only when the client is ready for it, so the full text
+/// of a long list is never held in memory. `write` appends one value to the buffer.
 pub(crate) fn large_list<T: Send + 'static>(
     values: Vec<T>,
     write: impl Fn(&T, &mut Vec<u8>) -> serde_json::Result<()> + Send + 'static,

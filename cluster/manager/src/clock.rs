@@ -81,8 +81,8 @@ impl LeaderClock {
         now
     }
 
-    /// Returns the latest timestamp that this clock has supplied, provided that the clock now reads
-    /// what it would if it hadn't been set since this manager started.
+    /// Returns the latest timestamp that this clock has supplied. Returns `None` unless the clock
+    /// currently matches this manager's start time plus the elapsed monotonic time.
     pub(crate) fn returned_from(&self) -> Option<OffsetDateTime> {
         let (then, since) = self.started;
         let has_returned = (self.clock.now() - then - since.elapsed()).abs() <= SET_THRESHOLD;

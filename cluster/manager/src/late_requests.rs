@@ -15,8 +15,8 @@ pub(crate) const CANCELLATION_WAIT: Duration = Duration::from_millis(200);
 
 /// Rejects a renewal request if the node has since opened a session with a newer certificate.
 ///
-/// If that certificate was signed while the clocks were ahead, the node has gone back to the
-/// previous one, and needs it to renew.
+/// If that certificate was signed while the clocks were ahead, the node has gone back to its
+/// previous certificate, and must be able to renew with it.
 pub(crate) fn check_renewal(
     state: &State,
     caller: &NodeIdentity,

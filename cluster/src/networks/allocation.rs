@@ -150,7 +150,8 @@ impl State {
     /// subnets of removed networks that still have tasks. A `length` of 0 means the default size.
     ///
     /// Also skips the nodes' routes. If that leaves no subnet, the widest routes are ignored first.
-    /// A route therefore never blocks allocation, and a wide one doesn't expose the others.
+    /// A route therefore never blocks allocation, and narrower routes are still avoided when a wide
+    /// route is ignored.
     fn next_subnet(&self, chosen: &Ranges, last: u32, length: u8) -> Result<Ipv4Net, Refusal> {
         let cluster = self.cluster.as_deref();
         let asked = cluster.map_or(&[][..], |cluster| &cluster.default_addr_pool);

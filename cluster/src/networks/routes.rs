@@ -13,7 +13,8 @@ use crate::{
     state::{State, address_book::allocated::nets},
 };
 
-/// A wider route is a part of a default route, such as a VPN's `0.0.0.0/1` and `128.0.0.0/1`.
+/// Any wider route is treated as part of a default route, such as a VPN's `0.0.0.0/1` and
+/// `128.0.0.0/1`.
 const MIN_PREFIX: u8 = 8;
 /// Maximum number of routes per node. This is the number of `/8` networks, so any table fits once
 /// it's summarized.
@@ -73,7 +74,7 @@ fn destination(address: Ipv4Addr, length: u8) -> Option<Ipv4Net> {
     (length >= MIN_PREFIX && !address.is_loopback() && !address.is_multicast()).then_some(net)
 }
 
-/// A subnet of an overlay network that hides addresses from its tasks.
+/// An overlay subnet that keeps its tasks from reaching outside addresses.
 #[derive(Debug)]
 pub struct Overlap<'a> {
     /// The overlay network.
@@ -90,8 +91,8 @@ pub struct Overlap<'a> {
 }
 
 impl State {
-    /// Returns one overlap for each of these networks that has any. Ignores nodes that are down,
-    /// and summaries, which include addresses that have no route.
+    /// Returns at most one overlap for each of these networks. Ignores nodes that are down, and
+    /// summaries, which include addresses that have no route.
     pub fn overlaps<'a>(&'a self, networks: impl Iterator<Item = &'a Network>) -> Vec<Overlap<'a>> {
         let mut routes: BTreeMap<Ipv4Net, &Node> = BTreeMap::new();
         for node in self.nodes.values() {

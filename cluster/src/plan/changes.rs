@@ -30,7 +30,7 @@ const COMMAND_CHANGES: usize = 2 * MAX_CHANGES;
 const COMMAND_BYTES: usize = MAX_BYTES + MAX_TASK_BYTES + 200 * MAX_CHANGES;
 const _: () = assert!(COMMAND_BYTES + 8 * COMMAND_CHANGES < MAX_COMMAND_BYTES);
 
-/// A turn may make one change for this many of the service's tasks.
+/// A turn may make one change per `TASKS_PER_CHANGE` tasks in the service.
 const TASKS_PER_CHANGE: usize = 4;
 
 /// Packs a plan's task changes into commands, which must be proposed in order. A service's turn is
@@ -81,7 +81,7 @@ pub(super) struct Changes {
     existing: BTreeMap<String, task_change::Change>,
     created: Vec<Task>,
     bytes: usize,
-    /// How many more changes than [`MAX_CHANGES`] are allowed.
+    /// The number of changes allowed in addition to [`MAX_CHANGES`].
     extra: usize,
 }
 
@@ -97,7 +97,7 @@ impl Changes {
         }
     }
 
-    /// Reduces the limit to an ordinary turn's, for changes that must take effect together.
+    /// Applies an ordinary turn's lower limit, for changes that must take effect together.
     pub(super) fn limit_to_one_command(&mut self) {
         self.extra = 0;
     }

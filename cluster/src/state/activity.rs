@@ -12,8 +12,8 @@ use time::OffsetDateTime;
 
 use crate::{objects::command::Op, state::State};
 
-/// The services that a repeated plan or check must look at. A service is *due* until it's put to
-/// rest, and becomes due again when it changes. In a new list, every service is due.
+/// The services that a repeated plan or check must look at. A service is *due* until it's marked as
+/// *resting*, and becomes due again when it changes. In a new list, every service is due.
 ///
 /// A list notices when it's used with another state, such as one from a snapshot.
 #[derive(Debug, Default)]
@@ -22,7 +22,7 @@ pub struct Watchlist {
     /// The number of the first change that the list hasn't seen.
     next: u64,
     due: BTreeSet<String>,
-    /// When resting services become due, by service ID and in order.
+    /// When each resting service becomes due. `timers` holds the same entries, ordered by time.
     wake_at: BTreeMap<String, OffsetDateTime>,
     timers: BTreeSet<(OffsetDateTime, String)>,
 }
@@ -72,7 +72,7 @@ impl Watchlist {
 /// The latest change to each service since the last change that affected them all.
 #[derive(Default)]
 pub(crate) struct Activity {
-    /// Identifies this record by its address.
+    /// This allocation's memory address identifies the record.
     era: Arc<()>,
     next: u64,
     by_service: BTreeMap<String, u64>,
@@ -138,7 +138,7 @@ mod tests {
 
     const NOW: OffsetDateTime = OffsetDateTime::UNIX_EPOCH;
 
-    /// Returns the due services, and puts them to rest.
+    /// Returns the due services, and marks them as resting.
     fn take_due(list: &mut Watchlist, state: &State) -> Vec<String> {
         let due = list.due(state, NOW);
         due.iter().for_each(|id| list.rest(id, None));

@@ -1,7 +1,7 @@
 //! Decides what happens to a rotation whose new root isn't valid yet.
 //!
 //! Nothing can be signed until such a root becomes valid. Either a clock was ahead when the
-//! rotation started, or the clock that judges the root is behind now. The leader's clock alone
+//! rotation started, or the clock that checks the root is behind now. The leader's clock alone
 //! can't tell these apart, so the leader cancels only when it has evidence.
 
 use time::{Duration, OffsetDateTime};
@@ -17,7 +17,7 @@ use crate::{State, objects::Cluster};
 /// valid sooner.
 const TOLERATED_WAIT: Duration = Duration::minutes(5);
 
-/// A rotation's new root that isn't valid yet, while the current root is.
+/// A rotation's new root that isn't valid yet, although the current root is valid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FutureRoot {
     /// When the new root's whole chain becomes valid.
@@ -29,8 +29,8 @@ pub struct FutureRoot {
 pub struct ClockEvidence {
     /// The current time on each other node that is online and reports its clock.
     pub other_nodes: Vec<OffsetDateTime>,
-    /// The latest time that the leader's clock has read, if it has since returned to the time that
-    /// it would read had it never been set.
+    /// The latest time that the leader's clock has shown. Set only if the clock now matches the
+    /// manager's start time plus the elapsed monotonic time.
     pub returned_from: Option<OffsetDateTime>,
 }
 

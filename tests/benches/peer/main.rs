@@ -37,8 +37,8 @@
 //!   nodes), `stack` (deploying on overlay networks until all tasks run), `addresses` and
 //!   `failover-networks` (Waxseal with and without networks), and `contents` (delivering new secret
 //!   data to running tasks, Waxseal only).
-//! - `growth` compares the costs of some work and of ten times that work. It selects all of the
-//!   following parts. Each variable sets the smaller size.
+//! - `growth` compares the cost of a workload at two sizes, one ten times the other. It selects all
+//!   of the following parts. Each variable sets the smaller size.
 //!   - `growth-services` deploys, changes, and removes 100 services (`WAXSEAL_GROWTH_SERVICES`), and
 //!     runs `docker info`.
 //!   - `growth-tasks` creates 10,000 tasks (`WAXSEAL_GROWTH_TASKS`), with and without nodes.

@@ -61,7 +61,8 @@ impl Binding {
         let (address, place) = match found {
             Some((address, entry)) => {
                 let mut neighbors = host.on_interface(&entry.interface, address);
-                // The stable address replaces a temporary one when that expires.
+                // The stable address replaces a temporary address when the temporary address
+                // expires.
                 let own = [address, host.stable(address)];
                 neighbors.retain(|neighbor| !own.contains(neighbor));
                 neighbors.truncate(MAX_NEIGHBORS);

@@ -5,11 +5,11 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use waxseal_cluster::objects::HostRoutes;
 
-/// How long each route delays the next read. A router with a million routes reads them every 100
-/// seconds, and an ordinary host reads them for every heartbeat.
+/// The pause between reads, per route. A router with a million routes reads them every 100 seconds,
+/// and an ordinary host reads them on every heartbeat.
 const PAUSE_PER_ROUTE: Duration = Duration::from_micros(100);
 
-/// The last result, and the time until which it's used.
+/// The cached result, and when it expires.
 static LAST: Mutex<Option<(HostRoutes, Instant)>> = Mutex::new(None);
 
 /// Returns `None` if the kernel doesn't list the routes.

@@ -469,7 +469,7 @@ fn only_a_stable_address_replaces_a_lost_one() {
     };
     let renumbered = "eth0=~fd00:2::bb eth0=fd00:2::2";
     assert_eq!(advertised("", renumbered), ip("fd00:2::2"));
-    // A node keeps a temporary address that it already uses, until that expires.
+    // A node keeps a temporary address that it already uses until the address expires.
     let overlapping = "eth0=~fd00:1::aa eth0=~fd00:1::bb eth0=fd00:1::2";
     assert_eq!(advertised("fd00:1::aa", overlapping), ip("fd00:1::aa"));
     let expired = "eth0=~fd00:1::bb eth0=fd00:1::2";

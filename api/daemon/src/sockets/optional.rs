@@ -1,4 +1,4 @@
-//! TCP listeners that the daemon can run without, and that wait for their address.
+//! Optional TCP listeners, which wait until the host has their address.
 
 use std::{io, time::Duration};
 
@@ -8,7 +8,8 @@ use tokio::net::TcpListener;
 /// Interval between attempts to listen, such as while a VPN interface is down.
 const LISTEN_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Judges the attempt to listen at startup. Returns `None` if the listener has to wait.
+/// Checks the result of the attempt to listen at startup. Returns `None` if the listener has to
+/// wait.
 ///
 /// # Errors
 /// Fails if another process has the port, because clients would reach that process instead.
@@ -23,7 +24,7 @@ fn stops_startup(error: &io::Error) -> bool {
     error.kind() == io::ErrorKind::AddrInUse
 }
 
-/// Repeats `listen` until it succeeds. Meanwhile, `problem` has the error, which starts with
+/// Repeats `listen` until it succeeds. Until then, `problem` holds the error message, prefixed with
 /// `failure`.
 pub(crate) async fn wait_for<F: Future<Output = io::Result<TcpListener>>>(
     listen: impl Fn() -> F,

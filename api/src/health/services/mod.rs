@@ -88,7 +88,7 @@ fn missing_variables(state: &State, service: &Service) -> Option<Finding> {
     })
 }
 
-/// Finds a service that Docker or an earlier release accepted, although its tasks are too large.
+/// Reports a service whose tasks are too large. Docker or an earlier release may have accepted it.
 fn oversized(state: &State, service: &Service) -> Option<Finding> {
     let refusal = state.check_task_size(service.spec()).err()?;
     let text = format!(

@@ -55,7 +55,7 @@ pub(super) fn ignored(state: &State, service: &Service) -> Option<Finding> {
          there: {names}"
     );
     if is_skipped {
-        text += "; updates skip such a node";
+        text += "; updates skip nodes whose engine is too old";
     }
     let found = finding(Code::OptionIgnored, text).fix(format!(
         "upgrade Docker Engine on {nodes} to {needed} or later, or remove the options from the \

@@ -180,7 +180,7 @@ async fn an_ignored_option_is_found_until_the_engine_is_upgraded() {
         container.oom_score_adj = 1;
     });
     let found = world.find(Code::OptionIgnored).unwrap();
-    assert!(found.explanation.ends_with("updates skip such a node"));
+    assert!(found.explanation.ends_with("whose engine is too old"));
     let upgrade = |version: &str| {
         world.cluster.edit(|snapshot| {
             for node in &mut snapshot.nodes {

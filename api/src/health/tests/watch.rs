@@ -49,7 +49,7 @@ async fn create_service(world: &World, random: &mut Random, name: &str) {
     assert_eq!(response.status, 201, "{}", response.text);
 }
 
-/// Returns the commands for something that a user, a node, or the leader does.
+/// Returns the commands for one action by a user, a node, or the leader.
 fn random_ops(world: &World, random: &mut Random, step: usize) -> Vec<Op> {
     let now = world.cluster.now();
     let change = |changes| Op::ChangeTasks(ChangeTasks { changes });

@@ -27,7 +27,8 @@ use tracing::warn;
 const MAX_CONNECTIONS_PER_USER: usize = 128;
 /// Time that a new client has to send its first request before its connection counts as idle.
 const FIRST_REQUEST_TIME: Duration = Duration::from_millis(100);
-/// One more connection can be open to receive its error for every this many regular ones.
+/// The ratio of regular connections to the extra connections that stay open only to receive an
+/// error.
 const REJECTED_SHARE: usize = 16;
 /// Time that a rejected client has to send its request and read the error.
 const REJECTED_TIMEOUT: Duration = Duration::from_secs(5);
@@ -89,7 +90,7 @@ struct Connection {
 struct Activity {
     /// The number of [`Busy`] guards.
     uses: usize,
-    /// When the connection becomes idle, or became idle. Meaningful only without uses.
+    /// When the connection becomes idle, or became idle. Meaningful only while `uses` is 0.
     idle_from: Instant,
     is_evicted: bool,
 }

@@ -209,8 +209,8 @@ impl Listener {
 }
 
 impl Handshake {
-    /// Finishes the handshake. Returns `None` if the client is rejected or too slow. Only a verified
-    /// client counts toward `limit`, or can make another connection close.
+    /// Finishes the handshake. Returns `None` if the client is rejected or too slow. Only a
+    /// verified client counts toward `limit` or can evict another connection.
     pub(crate) async fn finish(
         self,
         limit: &ConnectionLimit,

@@ -64,7 +64,8 @@ pub struct Server {
     pub(crate) guard: Arc<Guard>,
     backend: Arc<ApiBackend>,
     whole: Option<Arc<CombinedApi>>,
-    /// The number of connections that all listeners together have file descriptors for.
+    /// The total number of connections, across all listeners, that the file descriptor limit
+    /// allows.
     pub(crate) max_connections: usize,
 }
 

@@ -25,7 +25,8 @@ pub(crate) struct SessionClock(Mutex<Estimate>);
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Estimate {
-    /// The last time that the node sent, and when it arrived. Such a node needs no estimate.
+    /// The last timestamp that the node sent, and when it arrived. A node that sends timestamps
+    /// doesn't need an estimate.
     told: Option<(OffsetDateTime, Instant)>,
     /// Best estimate so far of how far the node is ahead of this manager, in milliseconds.
     guessed: Option<i64>,
@@ -49,8 +50,8 @@ impl SessionClock {
         Some(theirs)
     }
 
-    /// Returns what a Waxseal node's clock reads now. Unlike an offset, this stays right when this
-    /// manager's clock is set.
+    /// Returns what a Waxseal node's clock reads now. Unlike an offset, this stays correct when
+    /// this manager's clock is set.
     pub(crate) fn now(&self) -> Option<OffsetDateTime> {
         let (theirs, at) = self.0.lock().told?;
         theirs.checked_add(at.elapsed().try_into().ok()?)

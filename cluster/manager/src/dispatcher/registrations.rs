@@ -1,7 +1,8 @@
 //! Limits how often a node opens a session.
 //!
 //! A node opens a session whenever its certificate or its roots change. If the cluster made that
-//! change, one session for it is free. Only the cluster can therefore raise a node's rate.
+//! change, the first session after it doesn't count toward the limit. As a result, only the cluster
+//! can raise a node's rate.
 
 use std::{collections::VecDeque, time::Instant};
 
@@ -47,7 +48,8 @@ impl OrderedTrust {
 #[derive(Debug, Default)]
 pub(super) struct Registrations {
     counted: VecDeque<Instant>,
-    /// The latest certificate and roots that have had their session. `None` until the first session.
+    /// The latest certificate and roots that a session has already used. `None` until the first
+    /// session.
     served: Option<OrderedTrust>,
 }
 

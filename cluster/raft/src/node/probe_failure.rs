@@ -1,4 +1,4 @@
-//! Tells a manager that can't be reached at its address from a manager that rejects the call.
+//! Distinguishes an unreachable manager from a manager that rejects the call.
 
 use tonic::{Code, Status};
 use waxseal_cluster::connection_error_text;

@@ -93,7 +93,7 @@ pub(super) fn preferred_nodes(task: &Task) -> impl Iterator<Item = &str> {
     with_data.map(|site| site.node_id.as_str())
 }
 
-/// Returns a task's home, updated with the task's own run. Most tasks need none.
+/// Returns a task's home, updated with where the task itself ran. Most tasks don't need a home.
 fn home_after(task: &Task, now: OffsetDateTime) -> Option<Home> {
     let mut home = task.home.as_deref().cloned().unwrap_or_default();
     if has_started(task) {

@@ -1,4 +1,4 @@
-//! Tests that tasks stay with their volumes, and that a volume that stays behind is known.
+//! Tests that tasks stay with their volumes, and that a volume that stays behind is recorded.
 
 use std::collections::BTreeMap;
 
@@ -187,7 +187,7 @@ fn nothing_is_recorded_until_all_managers_support_it() {
     crash(&mut world, "db");
     assert_eq!(world.only("db").home, None);
     let node = world.only("db").node_id;
-    // A task from before the upgrade needs no record to be followed.
+    // A replacement returns to the node of a task from before the upgrade, even without a record.
     set_level(&mut world, RELEASE_0_6_LEVEL);
     crash(&mut world, "db");
     assert_eq!(place(&world), node);

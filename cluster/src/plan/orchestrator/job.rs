@@ -170,7 +170,7 @@ fn current_iteration_slots<'a>(
     (slots_of(current, place), past)
 }
 
-/// Returns the slot for the first task that a place gets in the current iteration.
+/// Returns the slot for the current iteration's first task at `place`.
 fn next_run<'a>(place: Place, past: &mut Slots<'a>) -> Slot<'a> {
     let earlier = past.remove(&place).into_iter();
     Slot {

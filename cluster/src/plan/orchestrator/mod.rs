@@ -171,7 +171,7 @@ pub fn orchestrate_due(
 }
 
 /// Returns true if other services can't affect a service's plan. An update with waiting tasks
-/// depends on the resources that they leave.
+/// depends on the resources that other services leave free.
 fn is_independent(view: &View<'_>, service: &Service) -> bool {
     let has_waiting = view.state.task_index.waiting.count(&service.id) > 0;
     !(has_waiting && Rollout::in_progress(view, service).is_some())

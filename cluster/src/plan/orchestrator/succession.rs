@@ -1,5 +1,5 @@
-//! Passes a slot's home to its next task, and keeps an update from stopping a task whose replacement
-//! has no Docker Engine that is new enough.
+//! Passes a slot's home to its next task. Also keeps an update from stopping a task if no Docker
+//! Engine is new enough to run the replacement.
 
 use super::{Draft, View, global::is_eligible, slot::Slot};
 use crate::{
@@ -60,14 +60,14 @@ pub(super) fn save_home(
     }
 }
 
-/// Returns true if a task needs a newer engine than every node that could take it has. Its
+/// Returns true if the engine is too old for a task on every node that could otherwise run it. Its
 /// predecessor then keeps running, regardless of the update order.
 pub(super) fn lacks_engine(view: &View<'_>, service: &Service, task: &Task) -> bool {
     let option = required_option(view.state, task.spec());
     let Some(option) = option.filter(|_| observed_state(task) < TaskState::Assigned) else {
         return false;
     };
-    // The version of an engine that is offline is unknown, which must not end the wait.
+    // An offline engine's version is unknown, but the update must keep waiting.
     let engine = EngineRequirements::from_spec(task.spec(), view.state);
     let could_take = |node: &Node| {
         takes_new_tasks(node)

@@ -19,7 +19,7 @@ use crate::{
     plan::homes,
 };
 
-/// A service option that not every Docker Engine knows.
+/// A service option that older Docker Engines don't support.
 #[derive(Debug)]
 pub struct EngineOption {
     /// The option's name in messages.
@@ -31,7 +31,7 @@ pub struct EngineOption {
     is_used: fn(&TaskSpec) -> bool,
 }
 
-/// Newest first. `ReadOnlyNonRecursive` is missing, because older engines always behave that way.
+/// Newest first. `ReadOnlyNonRecursive` is omitted, because older engines always behave that way.
 #[rustfmt::skip]
 static OPTIONS: [EngineOption; 15] = [
     optional("the swap settings", "29.0", |spec| {
@@ -83,7 +83,7 @@ pub fn ignored_options(spec: &TaskSpec, node: &Node) -> Vec<&'static EngineOptio
     used.filter(|option| option.is_ignored_by(node)).collect()
 }
 
-/// Returns the newest of a spec's options that an engine must know to get its tasks.
+/// Returns the newest option that an engine must support to run a spec's tasks.
 pub fn required_option(state: &State, spec: &TaskSpec) -> Option<&'static EngineOption> {
     // Before this level, a replacement has no record that lets it return to its node.
     let option = used_options(spec).find(|option| option.is_required);
@@ -108,8 +108,9 @@ pub(super) fn excepted_nodes<'a>(state: &'a State, task: &Task) -> Vec<&'a str> 
     excepted.map(|node| node.id.as_str()).collect()
 }
 
-/// Identifies a spec that has required options, and is empty for other specs. The digest ignores
-/// `--force`, the placement, the registry credentials, and the orders that the Docker CLI changes.
+/// Returns a spec's digest, or an empty value if the spec has no required options. The digest
+/// ignores `--force`, the placement, the registry credentials, and the order of the lists that the
+/// Docker CLI reorders.
 pub(in crate::plan) fn spec_digest(spec: &TaskSpec) -> Vec<u8> {
     if !used_options(spec).any(|option| option.is_required) {
         return Vec::new();

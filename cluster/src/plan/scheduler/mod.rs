@@ -75,8 +75,9 @@ pub fn schedule_due(
     join_turns(turns.into_values())
 }
 
-/// Places each group in order. Returns the IDs of the services whose result can change while they
-/// don't, because they compete for resources, ports, or networks, or wait for their volumes' node.
+/// Places each group in order. Returns the IDs of the services whose result can change even if the
+/// service itself doesn't. Those services compete for resources, ports, or networks, or wait for
+/// their volumes' node.
 fn place_groups<'a>(
     state: &'a State,
     mut groups: Vec<Vec<&'a Task>>,

@@ -48,11 +48,11 @@ pub(super) fn holders<'a>(state: &'a State, services: &BTreeSet<&str>) -> Vec<&'
     with_data.collect()
 }
 
-/// What a task does about a node that has its data.
+/// Whether a task returns to, waits for, or leaves a node that has its data.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Choice {
     Return,
-    /// The node is about to be able to run the task.
+    /// The node will soon be able to run the task.
     Wait,
     Leave,
 }
@@ -68,7 +68,7 @@ struct Occupants<'a> {
 pub(super) struct Returns<'a> {
     state: &'a State,
     now: OffsetDateTime,
-    /// By index in `Fleet::loads`, for the nodes that were needed so far.
+    /// Each node's tasks, keyed by its index in `Fleet::loads`. Filled in on demand.
     occupants: HashMap<usize, Occupants<'a>>,
     /// The tasks that wait for a node, with the node's index.
     waiting: Vec<(&'a Task, usize)>,
@@ -122,7 +122,7 @@ impl<'a> Returns<'a> {
                     // A task that can't move gets the usual reason for its wait.
                     Choice::Wait if !is_free => continue,
                     _ if !changes.has_capacity() => {}
-                    // This isn't an error, which Docker's progress bars would print.
+                    // Don't report this as an error, because Docker's progress bars would print it.
                     Choice::Wait => set_wait_reason(task, Default::default(), self.now, changes),
                     Choice::Return => {
                         let networks = addresses.networks_of(task);

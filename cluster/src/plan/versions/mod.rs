@@ -150,8 +150,9 @@ pub fn plan_versions_due(
     plan
 }
 
-/// Returns true if no version is on its way to a service's tasks. Until the service, its tasks, or
-/// its files change, this module's decisions then don't depend on the time or on other services.
+/// Returns true if no version is being rolled out to a service's tasks. In that case, this module's
+/// decisions don't depend on the time or on other services until the service, its tasks, or its
+/// files change.
 pub(super) fn is_settled(state: &State, service: &Service) -> bool {
     let is_task_settled = |task: &Task| {
         let is_behind = || {

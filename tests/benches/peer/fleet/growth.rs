@@ -17,7 +17,8 @@ use crate::{
 
 /// Number of members that join concurrently.
 const AT_ONCE: usize = 250;
-/// Number of members that run the services, and that run the tasks of one large service.
+/// Number of members for the benchmark with many services, and for the benchmark with one large
+/// service.
 const SERVICE_MEMBERS: usize = 100;
 const TASK_MEMBERS: usize = 1_000;
 /// Number of tasks for each of the services.

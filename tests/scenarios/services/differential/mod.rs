@@ -108,8 +108,8 @@ fn compare(stock: &Service, waxseal: &Service, step: &Step) -> Result<Outcome> {
         expected.state.as_deref() == step.state && found == expected,
         "stock Swarm has {expected:?}, and Waxseal has {found:?}"
     );
-    // In other steps, newer tasks push failures out of the history of a random slot.
-    // Waxseal keeps a failure through only one scale-down, so its slot must still be in use.
+    // In other steps, newer tasks push failures out of the history of a random slot. A failed task
+    // survives only one scale-down in Waxseal, so its slot must still be in use.
     let is_in_use = |slot: &Value| {
         let mut tasks = waxseal.earlier.iter().filter(|task| task["Slot"] == *slot);
         tasks.any(|task| task["DesiredState"] != "shutdown")

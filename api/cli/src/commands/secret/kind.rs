@@ -6,8 +6,8 @@ pub(crate) struct Kind {
     /// "secret" or "config".
     pub(crate) noun: &'static str,
     pub(crate) route: &'static str,
-    /// The start of a request for a list without data, to which filters can be appended. Docker and
-    /// older daemons ignore the parameter.
+    /// The URL prefix for a list request that omits the data. Filters can be appended to it. Docker
+    /// and older daemons ignore the parameter.
     pub(crate) list: &'static str,
     /// Maximum payload size, the same as in Docker Engine.
     pub(crate) max_bytes: usize,
