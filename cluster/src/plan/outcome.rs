@@ -45,7 +45,7 @@ pub enum Outcome {
 pub fn outcome(task: &Task) -> Outcome {
     let code = task.status().container().exit_code;
     let is_known = task.running_since.is_some() || exit_health(task) != ExitHealth::Unknown;
-    let has_started = is_known || !START_FAILURES.contains(&code);
+    let has_run = is_known || !START_FAILURES.contains(&code);
     let is_unhealthy = exit_health(task) == ExitHealth::Unhealthy;
     match observed_state(task) {
         TaskState::Complete if is_unhealthy => Outcome::Unhealthy {
@@ -57,7 +57,7 @@ pub fn outcome(task: &Task) -> Outcome {
         _ if exit_health(task) == ExitHealth::Stopped => Outcome::Lost,
         TaskState::Complete => Outcome::Completed,
         _ if exit_health(task) == ExitHealth::BadData => Outcome::Crashed,
-        TaskState::Failed if code > 0 && has_started => Outcome::Crashed,
+        TaskState::Failed if code > 0 && has_run => Outcome::Crashed,
         TaskState::Failed | TaskState::Rejected => Outcome::Lost,
         state if state <= TaskState::Running => Outcome::Live,
         _ => Outcome::Stopped,
@@ -80,6 +80,16 @@ pub fn task_error(task: &Task) -> &str {
 /// Returns true if a task was running until something outside it, such as a reboot, ended it.
 pub fn was_interrupted(task: &Task) -> bool {
     outcome(task) == Outcome::Lost && task.running_since.is_some()
+}
+
+/// Returns true if a task's program may have run, even if it was never reported as running.
+pub(super) fn has_started(task: &Task) -> bool {
+    let has_run = match outcome(task) {
+        Outcome::Live => observed_state(task) >= TaskState::Starting,
+        Outcome::Crashed | Outcome::Unhealthy { .. } | Outcome::Completed => true,
+        Outcome::Stopped | Outcome::Lost => task.running_since.is_some(),
+    };
+    has_run && !task.node_id.is_empty()
 }
 
 pub(super) fn exit_health(task: &Task) -> ExitHealth {

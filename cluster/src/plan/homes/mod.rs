@@ -12,7 +12,7 @@ use time::{Duration, OffsetDateTime};
 
 use self::volumes::{data_volumes, volume_name};
 use super::{
-    outcome::{Outcome, outcome},
+    outcome::has_started,
     scheduler::engine_options::spec_digest,
     task::{created_at, running_since, status_time},
     times::opt_date_time,
@@ -137,16 +137,6 @@ fn add_run(home: &mut Home, task: &Task, now: OffsetDateTime) {
         _ => {}
     }
     home.site = Some(site);
-}
-
-/// Returns true if a task's program may have written to its volumes.
-fn has_started(task: &Task) -> bool {
-    let has_run = match outcome(task) {
-        Outcome::Live => observed_state(task) >= TaskState::Starting,
-        Outcome::Crashed | Outcome::Unhealthy { .. } | Outcome::Completed => true,
-        Outcome::Stopped | Outcome::Lost => task.running_since.is_some(),
-    };
-    has_run && !task.node_id.is_empty()
 }
 
 /// Returns a site's volumes that a task still mounts, if there are any.

@@ -10,8 +10,8 @@ use crate::{
     RELEASE_0_6_LEVEL,
     objects::{
         Availability, Cluster, Driver, EndpointSpec, Mount, NodeObservation, NodeState,
-        ObserveNodes, PluginDescription, PortConfig, RemoveNode, Resources, ServiceSpec, Task,
-        TaskState, UpdateConfig, UpdateService,
+        ObserveNodes, PluginDescription, PortConfig, RemoveNode, ReportTasks, Resources,
+        ServiceSpec, Task, TaskReport, TaskState, TaskStatus, UpdateConfig, UpdateService,
         command::Op,
         mount,
         nodes::{PLUGIN_ENGINE_OFFLINE, PLUGIN_TYPE},
@@ -209,6 +209,35 @@ fn a_task_that_keeps_failing_moves_and_returns_once_it_is_fixed() {
     assert_eq!(place(&world), "n1 pgdata@n2");
     force(&mut world, "db");
     assert_eq!(place(&world), "n2");
+}
+
+#[test]
+fn a_program_that_exits_immediately_gets_five_attempts() {
+    let mut world = on_busy_node(db());
+    for _ in 0..4 {
+        world.report(&world.only("db").id, TaskState::Failed);
+        world.settle();
+        world.pass(RESTART);
+        world.settle();
+        assert_eq!(world.only("db").node_id, "n2");
+    }
+}
+
+#[test]
+fn one_engine_restart_does_not_move_many_replicas() {
+    let mut world = on_busy_node(with_volume(replicated("db", 6)));
+    let report = |task: &Task| TaskReport {
+        task_id: task.id.clone(),
+        status: Some(TaskStatus {
+            state: TaskState::Failed.into(),
+            ..TaskStatus::default()
+        }),
+    };
+    let reports = world.wanted("db").into_iter().map(report).collect();
+    let node_id = "n2".to_owned();
+    world.apply(Op::ReportTasks(ReportTasks { node_id, reports }));
+    world.run_for(RESTART);
+    assert_eq!(world.spread("db"), BTreeMap::from([("n2".to_owned(), 6)]));
 }
 
 #[test]

@@ -12,7 +12,10 @@ use crate::{
         tasks::{claims_resources, host_ports, is_wanted},
     },
     observed_state,
-    plan::task::{is_current, status_time},
+    plan::{
+        outcome::{has_started, was_interrupted},
+        task::{is_current, status_time},
+    },
 };
 
 /// How long a task failure affects scheduling (swarmkit's value).
@@ -29,6 +32,7 @@ pub(super) struct Load<'a> {
     pub(super) tasks: u32,
     tasks_by_service: BTreeMap<&'a str, u32>,
     failures_by_service: BTreeMap<&'a str, u32>,
+    interruptions: BTreeMap<&'a str, Interruptions>,
     nano_cpus: i64,
     memory_bytes: i64,
     generic: GenericResourcePool<'a>,
@@ -42,6 +46,7 @@ impl<'a> Load<'a> {
             tasks: 0,
             tasks_by_service: BTreeMap::new(),
             failures_by_service: BTreeMap::new(),
+            interruptions: BTreeMap::new(),
             nano_cpus: 0,
             memory_bytes: 0,
             generic: GenericResourcePool::from_node(node),
@@ -119,14 +124,34 @@ impl<'a> Load<'a> {
             TaskState::Failed | TaskState::Rejected
         );
         let recent = status_time(task).is_some_and(|ended| now - ended <= FAILURE_WINDOW);
-        if failed && recent {
-            let has_run = task.running_since.is_some();
-            *self
-                .failures_by_service
-                .entry(&task.service_id)
-                .or_default() += if has_run { 1 } else { START_FAILURE_WEIGHT };
+        if !failed || !recent {
+            return;
         }
+        let weight = if was_interrupted(task) {
+            // One engine restart interrupts all of a node's replicas, so only one slot is counted.
+            let slots = self.interruptions.entry(&task.service_id).or_default();
+            let count = slots.by_slot.entry(task.slot).or_default();
+            *count += 1;
+            let is_highest = *count > slots.highest;
+            slots.highest = slots.highest.max(*count);
+            u32::from(is_highest)
+        } else if has_started(task) {
+            1
+        } else {
+            START_FAILURE_WEIGHT
+        };
+        *self
+            .failures_by_service
+            .entry(&task.service_id)
+            .or_default() += weight;
     }
+}
+
+/// How often a service's tasks were recently interrupted on one node.
+#[derive(Default)]
+struct Interruptions {
+    by_slot: BTreeMap<u64, u32>,
+    highest: u32,
 }
 
 /// Returns the IDs of the services that affect where these tasks fit: their own, and those that
