@@ -14,7 +14,7 @@ use crate::{
         ServiceSpec, Task, TaskReport, TaskState, TaskStatus, UpdateConfig, UpdateService,
         command::Op,
         mount,
-        nodes::{PLUGIN_ENGINE_OFFLINE, PLUGIN_TYPE},
+        nodes::{PLUGIN_ENGINE_LOST, PLUGIN_ENGINE_OFFLINE, PLUGIN_TYPE},
         port_config::PublishMode,
         update_config::{FailureAction, Order},
     },
@@ -329,9 +329,11 @@ fn a_replacement_waits_briefly_for_an_engine_that_restarts() {
     let describe = |world: &mut World, is_offline: bool| {
         let mut node = engine_node("n2");
         let plugins = &mut engine(&mut node).plugins;
-        plugins.extend(is_offline.then(|| PluginDescription {
+        // A running task fails only once its engine is reported as lost.
+        let names = [PLUGIN_ENGINE_OFFLINE, PLUGIN_ENGINE_LOST].into_iter();
+        plugins.extend(names.filter(|_| is_offline).map(|name| PluginDescription {
             r#type: PLUGIN_TYPE.to_owned(),
-            name: PLUGIN_ENGINE_OFFLINE.to_owned(),
+            name: name.to_owned(),
         }));
         let nodes = vec![NodeObservation {
             node_id: node.id,

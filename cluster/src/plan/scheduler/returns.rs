@@ -15,7 +15,7 @@ use crate::{
     State, is_final,
     objects::{
         Availability, NodeState, Task, TaskState,
-        nodes::{PLUGIN_ENGINE_LOST, has_availability, has_limitation, is_member, node_state},
+        nodes::{has_availability, is_member, node_state},
         tasks::is_wanted,
     },
     observed_state,
@@ -187,9 +187,7 @@ impl<'a> Returns<'a> {
             Some(
                 Unfit::Resources | Unfit::HostPort | Unfit::MaxReplicas | Unfit::FormerNetwork,
             ) if !old.is_empty() || is_new && occupants.is_one_stopping => Choice::Wait,
-            Some(Unfit::EngineOffline) if is_new && !has_limitation(node, PLUGIN_ENGINE_LOST) => {
-                Choice::Wait
-            }
+            Some(Unfit::EngineOffline) if is_new => Choice::Wait,
             Some(_) => Choice::Leave,
         }
     }
