@@ -89,7 +89,9 @@ pub(super) fn sites(task: &Task) -> impl Iterator<Item = &Site> {
 
 /// Returns the IDs of the nodes that have a task's data, best first.
 pub(super) fn preferred_nodes(task: &Task) -> impl Iterator<Item = &str> {
-    let with_data = sites(task).filter(|site| !site.volumes.is_empty());
+    let is_mounted =
+        move |source: &String| volumes::writable_volumes(task.spec()).any(|it| it == source);
+    let with_data = sites(task).filter(move |site| site.volumes.iter().any(is_mounted));
     with_data.map(|site| site.node_id.as_str())
 }
 

@@ -7,9 +7,9 @@ use crate::{
     observed_state,
     plan::{
         Place, build_task,
-        homes::{next_home, preferred_nodes},
+        homes::next_home,
         scheduler::{
-            engine_options::{may_return, required_option, spec_digest},
+            engine_options::{may_return, outdated_home, required_option, spec_digest},
             filter::EngineRequirements,
         },
     },
@@ -29,16 +29,7 @@ pub(super) fn inherit(view: &View<'_>, service: &Service, slot: &Slot<'_>, new: 
         None => next_home(&slot.earlier, view.now),
     };
     new.home = home.map(Box::new);
-    // The task waits for an upgrade of its node's engine, instead of starting without its data.
-    let Some(option) = required_option(view.state, new.spec()) else {
-        return;
-    };
-    let node = preferred_nodes(new).next().and_then(|id| view.node(id));
-    if let Some(node) = node.filter(|_| new.node_id.is_empty())
-        && option.is_ignored_by(node)
-        && is_eligible(service, node)
-        && !may_return(new, node)
-    {
+    if let Some(node) = outdated_home(view.state, service, new).filter(|_| new.node_id.is_empty()) {
         node.id.clone_into(&mut new.node_id);
     }
 }

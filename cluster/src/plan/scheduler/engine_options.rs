@@ -9,14 +9,14 @@ use sha2::{Digest, Sha256};
 use crate::{
     State,
     objects::{
-        Node, Privileges, Task, TaskSpec, TaskState,
+        Node, Privileges, Service, Task, TaskSpec, TaskState,
         mount::BindOptions,
         nodes::parse_release,
         privileges::{app_armor_opts::AppArmorMode, seccomp_opts::SeccompMode},
         tasks::is_host_image,
     },
     observed_state,
-    plan::homes,
+    plan::{homes, orchestrator::is_eligible},
 };
 
 /// A service option that older Docker Engines don't support.
@@ -108,15 +108,28 @@ pub(super) fn excepted_nodes<'a>(state: &'a State, task: &Task) -> Vec<&'a str> 
     excepted.map(|node| node.id.as_str()).collect()
 }
 
+/// Returns the node that has a task's data, if its engine is too old for the task. The task waits
+/// for an upgrade there, instead of starting elsewhere without its data.
+pub(in crate::plan) fn outdated_home<'a>(
+    state: &'a State,
+    service: &Service,
+    task: &Task,
+) -> Option<&'a Node> {
+    let option = required_option(state, task.spec())?;
+    let node = state.node(homes::preferred_nodes(task).next()?)?;
+    (option.is_ignored_by(node) && is_eligible(service, node) && !may_return(task, node))
+        .then_some(&**node)
+}
+
 /// Returns a spec's digest, or an empty value if the spec has no required options. The digest
-/// ignores `--force`, the placement, the registry credentials, and the order of the lists that the
-/// Docker CLI reorders.
+/// ignores `--force`, the placement, the restart policy, the registry credentials, and the order of
+/// the lists that the Docker CLI reorders.
 pub(in crate::plan) fn spec_digest(spec: &TaskSpec) -> Vec<u8> {
     if !used_options(spec).any(|option| option.is_required) {
         return Vec::new();
     }
     let mut spec = spec.clone();
-    (spec.force_update, spec.placement) = (0, None);
+    (spec.force_update, spec.placement, spec.restart) = (0, None, None);
     let container = spec.container.get_or_insert_default();
     container.pull_options = None;
     container.mounts.sort_by_cached_key(Message::encode_to_vec);

@@ -140,6 +140,13 @@ pub fn unplaceable(state: &State, service: &Service, now: OffsetDateTime) -> Opt
         .and_then(|it| next_home(&[&**it], now))
         .map(Box::new);
     let needs = TaskRequirements::from_task(&task, state)?;
+    let is_global = matches!(
+        service.spec().mode,
+        Some(Mode::Global(_) | Mode::GlobalJob(_))
+    );
+    if !is_global && engine_options::outdated_home(state, service, &task).is_some() {
+        return Some(reasons(&BTreeMap::from([(Unfit::OldEngine, 1)]), &needs));
+    }
     // Node load matters only for tasks with reservations or host ports.
     let claiming = &state.task_index.claiming;
     let competes = claims_resources(&task);

@@ -222,8 +222,20 @@ fn an_old_engine_does_not_separate_a_task_from_its_volume() {
     world.add_node(node("n2", NEW));
     update_image(&mut world);
     assert_eq!(running(&world), ["web@n1"]);
+    assert!(unplaceable(&world.state, world.service("web"), world.now).is_some());
     upgrade(&mut world, "n1");
     assert_eq!(running(&world), ["web:2@n1"]);
+}
+
+#[test]
+fn a_task_that_drops_its_volume_leaves_the_old_engine() {
+    let mut spec = image("web");
+    container(&mut spec).mounts = vec![volume("data")];
+    let mut world = from_earlier_release(spec);
+    world.add_node(node("n2", NEW));
+    world.change_service("web", |spec| container(spec).mounts.clear());
+    world.run_for(Duration::MINUTE);
+    assert_eq!(running(&world), ["web@n2"]);
 }
 
 #[test]
