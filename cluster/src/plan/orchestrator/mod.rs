@@ -5,6 +5,7 @@
 //! empty slots when they are due, and updates slots with an outdated spec in batches. Jobs instead
 //! run until they reach their number of completions.
 
+mod fallback;
 mod global;
 mod job;
 mod listing;
@@ -42,8 +43,10 @@ use super::{
 use crate::{
     RELEASE_0_4_LEVEL, State, Watchlist, is_final,
     objects::{
-        Node, Service, Task, TaskChange, TaskOrigin, TaskState, command::Op, service_spec::Mode,
-        tasks::is_attachment,
+        Node, Service, Task, TaskChange, TaskOrigin, TaskState,
+        command::Op,
+        service_spec::Mode,
+        tasks::{is_attachment, is_job},
     },
     observed_state,
 };
@@ -262,6 +265,10 @@ fn add_task(
     }
     versions::inherit(view.state, service, &slot.tasks, &mut task);
     succession::inherit(view, service, slot, &mut task);
+    if !at_once && fallback::previous_task(view, service, slot, &task).is_some() && !is_job(service)
+    {
+        task.desired_state = TaskState::Ready as i32;
+    }
     // The spec comes from the state, where it is sealed, but a command needs plaintext.
     view.state.open_in(task.spec.as_mut());
     draft.changes.create(task);
@@ -299,10 +306,19 @@ fn maintain(
         if !draft.changes.has_capacity() {
             return;
         }
+        let mut previous = None;
         match standing {
             SlotState::Held { current, stale } => {
-                for task in [current, stale].into_iter().flatten() {
+                previous =
+                    current.and_then(|new| fallback::previous_task(view, service, slot, new));
+                for task in [current.filter(|_| previous.is_none()), *stale]
+                    .into_iter()
+                    .flatten()
+                {
                     start_prepared_task(view, slot, task, draft);
+                }
+                if let (Some(previous), Some(new), None) = (previous, current, stale) {
+                    fallback::restart(view, service, slot, previous, new, draft);
                 }
             }
             SlotState::Due { at, .. } if takes_new(&slot.place) => {
@@ -315,7 +331,7 @@ fn maintain(
             SlotState::Due { .. } | SlotState::Ended(_) => {}
         }
         let needed = rollout.iter().flat_map(|rollout| rollout.evidence(slot));
-        let (needed, changes) = (needed.collect(), &mut draft.changes);
+        let (needed, changes) = (needed.chain(previous).collect(), &mut draft.changes);
         if let Some(at) = reaper::trim_history(
             view.state,
             &slot.tasks,

@@ -7,7 +7,7 @@ use crate::{
     RELEASE_0_6_LEVEL,
     objects::{
         Availability, ContainerSpec, Node, NodeObservation, NodeState, ObserveNodes, Privileges,
-        ServiceSpec, TaskState,
+        ServiceSpec, Task, TaskState,
         command::Op,
         nodes::LABEL_VERSION,
         privileges::{app_armor_opts::AppArmorMode, seccomp_opts::SeccompMode},
@@ -206,7 +206,7 @@ fn a_rollback_returns_to_the_old_engine() {
         if has_crashed {
             world.report(&old, TaskState::Failed);
             world.run_for(Duration::HOUR);
-            assert_eq!(running(&world), [""; 0]);
+            assert_eq!(running(&world), ["web@n1"]);
         }
         roll_back(&mut world, "web");
         assert_eq!(running(&world), ["web@n1"]);
@@ -225,6 +225,48 @@ fn an_old_engine_does_not_separate_a_task_from_its_volume() {
     assert!(unplaceable(&world.state, world.service("web"), world.now).is_some());
     upgrade(&mut world, "n1");
     assert_eq!(running(&world), ["web:2@n1"]);
+}
+
+#[test]
+fn the_previous_spec_is_restarted_while_an_update_waits() {
+    for mut spec in [image("web"), global("web")] {
+        container(&mut spec).mounts = vec![volume("data")];
+        let mut world = from_earlier_release(spec);
+        world.add_node(node("n2", NEW));
+        update_image(&mut world);
+        let on_n1 = |world: &World| {
+            let tasks = world.state.tasks_of_node("n1");
+            let running = tasks.filter(|task| observed_state(task) == TaskState::Running);
+            Vec::from_iter(
+                running.map(|task| (task.spec().container().image.clone(), task.id.clone())),
+            )
+        };
+        for _ in 0..7 {
+            world.report(&on_n1(&world)[0].1, TaskState::Failed);
+            world.run_for(Duration::SECOND);
+            assert_eq!(on_n1(&world), []);
+            world.run_for(Duration::MINUTE * 2);
+            assert!(matches!(&on_n1(&world)[..], [(image, _)] if image == "web"));
+        }
+        // The new task must not start until the old one has stopped.
+        let is_waiting = |task: &&Task| observed_state(task) == TaskState::Pending;
+        let waiting = world.wanted("web").into_iter().find(is_waiting).unwrap();
+        assert_eq!(waiting.desired_state(), TaskState::Ready);
+        upgrade(&mut world, "n1");
+        assert!(matches!(&on_n1(&world)[..], [(image, _)] if image == "web:2"));
+    }
+}
+
+#[test]
+fn the_previous_spec_is_not_restarted_once_the_new_one_has_run() {
+    let mut world = from_earlier_release(image("web"));
+    world.keep_history(5);
+    world.add_node(node("n2", NEW));
+    update_image(&mut world);
+    assert_eq!(running(&world), ["web:2@n2"]);
+    set_availability(&mut world, "n2", Availability::Drain);
+    world.run_for(Duration::MINUTE);
+    assert_eq!(running(&world), [""; 0]);
 }
 
 #[test]

@@ -1,0 +1,66 @@
+//! Restarts a slot's previous task while its update waits for a newer Docker Engine. Otherwise, one
+//! crash would stop the replica until someone upgrades the engine.
+
+use super::{
+    Draft, View, fill_vacancy,
+    restart::{RestartDecision, decide_restart},
+    slot::Slot,
+    succession::lacks_engine,
+};
+use crate::{
+    objects::{Service, Task, TaskState, update_config::Order},
+    observed_state,
+};
+
+/// Returns the slot's last task that reached a node, if that task has an earlier spec and `new` has
+/// no suitable engine.
+pub(super) fn previous_task<'a>(
+    view: &View<'_>,
+    service: &Service,
+    slot: &Slot<'a>,
+    new: &Task,
+) -> Option<&'a Task> {
+    if !lacks_engine(view, service, new) {
+        return None;
+    }
+    let has_reached_node = |task: &&Task| observed_state(task) >= TaskState::Assigned;
+    let last = slot.tasks.iter().copied().rfind(has_reached_node)?;
+    (!view.matches_spec(service, last)).then_some(last)
+}
+
+/// Replaces the `previous` task with the same spec, as its restart policy allows.
+pub(super) fn restart(
+    view: &View<'_>,
+    service: &Service,
+    slot: &Slot<'_>,
+    previous: &Task,
+    new: &Task,
+    draft: &mut Draft<'_>,
+) {
+    // Unless `new` is only prepared, both tasks could run once it has an engine.
+    let may_overlap = (service.spec().update).is_some_and(|it| it.order() == Order::StartFirst);
+    if new.desired_state() >= TaskState::Running && !may_overlap {
+        return;
+    }
+    match decide_restart(view, slot, previous) {
+        RestartDecision::Never => {}
+        RestartDecision::At(at) if at > view.now => draft.wake(at),
+        RestartDecision::At(_) => {
+            let (state, earlier) = (view.state, with_settings_of(service, previous));
+            if state.check_references(earlier.spec()).is_ok() && state.is_task_allowed(previous) {
+                fill_vacancy(view, &earlier, slot, draft);
+            }
+        }
+    }
+}
+
+/// Returns the service with the task template and labels that `task` was created from.
+fn with_settings_of(service: &Service, task: &Task) -> Service {
+    let mut earlier = service.clone();
+    earlier.spec_version = task.spec_version;
+    if let Some(spec) = &mut earlier.spec {
+        spec.task.clone_from(&task.spec);
+        spec.annotations.clone_from(&task.service_annotations);
+    }
+    earlier
+}
