@@ -13,7 +13,7 @@ use time::{Duration, OffsetDateTime};
 use self::volumes::{data_volumes, volume_name};
 use super::{
     outcome::has_started,
-    scheduler::engine_options::spec_digest,
+    scheduler::{constraint::requires_node, engine_options::spec_digest},
     task::{created_at, running_since, status_time},
     times::opt_date_time,
 };
@@ -52,7 +52,10 @@ pub struct NodeVolumes {
 pub fn left_volumes(state: &State, task: &Task) -> Vec<(NodeVolumes, OffsetDateTime)> {
     let has_node = observed_state(task) >= TaskState::Assigned && !task.node_id.is_empty();
     let home = task.home.as_deref().filter(|_| has_node);
-    let sites = home.iter().flat_map(|it| it.site.iter().chain(&it.left));
+    let sites = home.iter().flat_map(|home| {
+        let site = home.site.iter().filter(|_| !is_sent_back(home, task));
+        site.chain(&home.left)
+    });
     let left = sites.filter(|site| site.node_id != task.node_id);
     left.filter_map(|site| {
         let at = opt_date_time(site.left_at.as_ref()).or(running_since(task));
@@ -108,6 +111,13 @@ fn home_after(task: &Task, now: OffsetDateTime) -> Option<Home> {
     is_needed.then_some(home)
 }
 
+/// Returns true if a constraint sent a task back to a volume that it had left. That node is its home
+/// immediately, and the volume that it used in the meantime isn't reported.
+fn is_sent_back(home: &Home, task: &Task) -> bool {
+    home.left.iter().any(|left| left.node_id == task.node_id)
+        && requires_node(&task.spec().placement().constraints, &task.node_id)
+}
+
 fn add_run(home: &mut Home, task: &Task, now: OffsetDateTime) {
     let end = status_time(task).filter(|_| is_final(task)).unwrap_or(now);
     let settled_since = running_since(task).filter(|since| end - *since >= SETTLING_TIME);
@@ -120,6 +130,7 @@ fn add_run(home: &mut Home, task: &Task, now: OffsetDateTime) {
     };
     home.trial = None;
     match (home.site.take(), settled_since) {
+        _ if is_sent_back(home, task) => home.left.retain(|left| left.node_id != site.node_id),
         (Some(old), None) if old.node_id != site.node_id => {
             (home.site, home.trial) = (Some(old), Some(site));
             return;

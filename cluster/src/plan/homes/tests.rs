@@ -270,6 +270,25 @@ fn a_failed_update_on_another_node_rolls_back_to_the_data() {
 }
 
 #[test]
+fn a_task_that_is_sent_back_stays_with_its_first_volume() {
+    let mut world = on_busy_node(db());
+    set_availability(&mut world, "n2", Availability::Drain);
+    world.run_for(LONG);
+    set_availability(&mut world, "n2", Availability::Active);
+    assert_eq!(place(&world), "n1 pgdata@n2");
+    for constraints in [vec!["node.id==n2".to_owned()], Vec::new()] {
+        world.change_service("db", |spec| {
+            task_spec(spec)
+                .placement
+                .get_or_insert_default()
+                .constraints = constraints;
+        });
+        force(&mut world, "db");
+        assert_eq!(place(&world), "n2");
+    }
+}
+
+#[test]
 fn a_move_is_remembered_for_a_week() {
     let mut spec = db();
     container(&mut spec).mounts = vec![volume("db-{{.Task.Slot}}-{{.Node.Hostname}}")];

@@ -66,6 +66,16 @@ pub fn satisfies_all(constraints: &[String], node: &Node) -> bool {
         .all(|text| Constraint::parse(text).is_ok_and(|constraint| constraint.matches(node)))
 }
 
+/// Returns true if the constraints include `node.id==ID`.
+pub(in crate::plan) fn requires_node(constraints: &[String], node_id: &str) -> bool {
+    let mut parsed = constraints.iter().flat_map(|text| Constraint::parse(text));
+    parsed.any(|it| {
+        it.operator == Operator::Equal
+            && it.key.eq_ignore_ascii_case("node.id")
+            && it.value.eq_ignore_ascii_case(node_id)
+    })
+}
+
 impl Constraint {
     fn parse(text: &str) -> Result<Constraint, ConstraintError> {
         let operators = [("==", Operator::Equal), ("!=", Operator::NotEqual)];
