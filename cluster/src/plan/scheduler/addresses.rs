@@ -46,6 +46,15 @@ impl<'a> Addresses<'a> {
             || (self.state.task_overlays(task)).any(|network| is_nearly_full(&network.id))
     }
 
+    /// Like [`Addresses::take`], but reserves the available addresses even if a network is full.
+    pub(super) fn hold(&mut self, networks: &[&'a Arc<Network>], node: &'a Node) {
+        for network in networks {
+            if self.take(&[*network], node).is_err() {
+                self.free.insert(&network.id, 0);
+            }
+        }
+    }
+
     /// Reserves an address in each network for a task, and for its node if the node has none yet.
     ///
     /// # Errors

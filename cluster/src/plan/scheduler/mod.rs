@@ -8,6 +8,7 @@ mod addresses;
 pub(super) mod constraint;
 pub(super) mod engine_options;
 pub(super) mod filter;
+mod holds;
 pub(super) mod load;
 pub(super) mod obstacle;
 mod returns;
@@ -16,7 +17,7 @@ mod spread;
 #[cfg(test)]
 mod tests;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 use time::OffsetDateTime;
 
@@ -91,7 +92,9 @@ fn place_groups<'a>(
     let services = relevant_services(state, groups.iter().flat_map(|it| it.first().copied()));
     let mut fleet = Fleet::new(state, &services, now);
     let mut addresses = Addresses::new(state);
-    let mut returns = Returns::new(state, &services, &mut fleet, now);
+    holds::hold_resources(state, &services, &mut fleet);
+    holds::hold_addresses(state, &groups, &mut addresses);
+    let mut returns = Returns::new(state, now);
     for tasks in &mut groups {
         if let Some(changes) = tasks.first().and_then(|it| turns.get_mut(&*it.service_id)) {
             let with_home = tasks
@@ -180,7 +183,13 @@ fn waiting_task_groups<'a>(
     let mut groups: BTreeMap<_, Vec<&Task>> = BTreeMap::new();
     let waiting = &state.task_index.waiting;
     let services: Vec<_> = turns.keys().copied().collect();
-    for task in services.into_iter().flat_map(|id| waiting.get(id)) {
+    let earlier = services.iter().flat_map(|id| state.tasks_of_service(id));
+    let has_run: HashSet<(&str, u64)> = earlier
+        .filter(|task| task.desired_state() == TaskState::Shutdown && task.running_since.is_some())
+        .map(|task| (task.service_id.as_str(), task.slot))
+        .collect();
+    let is_restart = |task: &Task| has_run.contains(&(task.service_id.as_str(), task.slot));
+    for task in services.iter().flat_map(|id| waiting.get(id)) {
         if let Err(fault) = check_outgoing_task(task) {
             if let Some(changes) = turns.get_mut(&*task.service_id)
                 && changes.has_capacity()
@@ -192,6 +201,7 @@ fn waiting_task_groups<'a>(
         let version = task.spec_version.map_or(0, |version| version.index);
         let kind = (
             task.node_id.is_empty(),
+            is_restart(task),
             task.identity.is_some(),
             task.variables.is_empty(),
             engine_options::excepted_nodes(state, task),
@@ -201,7 +211,14 @@ fn waiting_task_groups<'a>(
     }
     let mut groups: Vec<Vec<&Task>> = groups.into_values().collect();
     // If an update frees a node by stopping a task, that task's replacement gets the node.
-    let priority = |task: &Task| (task.origin() != TaskOrigin::Update, created_at(task));
+    // Likewise, a replica that was running gets its place back before a new replica can take it.
+    let priority = |task: &Task| {
+        (
+            task.origin() != TaskOrigin::Update,
+            !is_restart(task),
+            created_at(task),
+        )
+    };
     for tasks in &mut groups {
         tasks.sort_by_cached_key(|task| (priority(task), task.slot));
     }

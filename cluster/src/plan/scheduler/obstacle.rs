@@ -12,8 +12,8 @@ use super::{
     addresses::Addresses,
     engine_options::EngineOption,
     filter::{TaskRequirements, Unfit},
+    holds::holders,
     load::{Load, relevant_services},
-    returns::holders,
 };
 use crate::{
     State, is_final,

@@ -1,6 +1,6 @@
 //! Returns tasks to the nodes that have their volumes, before any other task is placed.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::HashMap;
 
 use time::{Duration, OffsetDateTime};
 
@@ -20,33 +20,12 @@ use crate::{
     },
     observed_state,
     plan::{
-        changes::Changes,
-        homes::{
-            preferred_nodes,
-            volumes::{data_volumes, writable_volumes},
-        },
-        orchestrator::{restarting_tasks, stop_deadline},
-        task::created_at,
+        changes::Changes, homes::preferred_nodes, orchestrator::stop_deadline, task::created_at,
     },
 };
 
 /// How long a task waits for its node's engine to restart, or for other slots' tasks to stop there.
 const HOME_TIMEOUT: Duration = Duration::seconds(30);
-
-/// Returns these services' exited tasks whose resources are held for their replacements.
-pub(super) fn holders<'a>(state: &'a State, services: &BTreeSet<&str>) -> Vec<&'a Task> {
-    let services = services.iter().filter_map(|id| state.service(id));
-    let services = services.filter(|service| {
-        let spec = service.spec().task();
-        let competes = spec.resources().reservations.is_some()
-            || spec.placement().max_replicas > 0
-            || !service.endpoint().ports.is_empty();
-        competes && writable_volumes(spec).next().is_some()
-    });
-    let exited = services.flat_map(|it| restarting_tasks(state, it));
-    let with_data = exited.filter(|task| data_volumes(task).next().is_some());
-    with_data.collect()
-}
 
 /// Whether a task returns to, waits for, or leaves a node that has its data.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -75,18 +54,7 @@ pub(super) struct Returns<'a> {
 }
 
 impl<'a> Returns<'a> {
-    /// Holds the resources of the tasks that are in their restart delay.
-    pub(super) fn new(
-        state: &'a State,
-        services: &BTreeSet<&str>,
-        fleet: &mut Fleet<'a>,
-        now: OffsetDateTime,
-    ) -> Returns<'a> {
-        for task in holders(state, services) {
-            if let Some(position) = fleet.position(&task.node_id) {
-                fleet.loads[position].hold(task);
-            }
-        }
+    pub(super) fn new(state: &'a State, now: OffsetDateTime) -> Returns<'a> {
         Returns {
             state,
             now,

@@ -6,7 +6,7 @@ use super::{image, reason, web};
 use crate::{
     objects::{
         CreateNetwork, Network, NetworkAttachmentConfig, NetworkSpec, Node, NodeObservation,
-        ObserveNodes, PluginDescription, SecretReference, ServiceSpec,
+        ObserveNodes, PluginDescription, Resources, SecretReference, ServiceSpec, TaskState,
         command::Op,
         nodes::{
             PLUGIN_ENGINE, PLUGIN_ENGINE_OFFLINE, PLUGIN_ISOLATED, PLUGIN_NO_OVERLAY,
@@ -168,5 +168,29 @@ fn a_global_service_catches_up_once_the_engine_has_restarted() {
     assert_eq!((world.running(&old), world.running(&new)), (2, 2));
     for task in world.wanted(&old) {
         assert_eq!(task.spec.as_ref().unwrap().force_update, 1);
+    }
+}
+
+#[test]
+fn a_mistyped_replica_count_does_not_keep_a_neighbor_from_restarting() {
+    let with_reservation: fn(ServiceSpec) -> ServiceSpec = |mut spec| {
+        let resources = task_spec(&mut spec).resources.get_or_insert_default();
+        resources.reservations = Some(Resources {
+            nano_cpus: 1_000_000_000,
+            ..Resources::default()
+        });
+        spec
+    };
+    for compete in [on_overlay, with_reservation] {
+        let mut world = with_overlay(&["n1"]);
+        world.add_service(compete(replicated("web", 1)));
+        world.run();
+        world.add_service(compete(replicated("typo", 300)));
+        world.run();
+        let placed = world.running("typo");
+        assert!((1..300).contains(&placed), "{placed}");
+        world.report(&world.only("web").id, TaskState::Failed);
+        world.run_for(Duration::seconds(6));
+        assert_eq!((world.running("web"), world.running("typo")), (1, placed));
     }
 }
