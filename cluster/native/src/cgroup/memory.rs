@@ -18,9 +18,9 @@ fn cgroup_limit(read: impl Fn(&Path) -> String) -> Option<u64> {
         let (own, file_system) = mount.split_once(" - ")?;
         let mut file_system = file_system.split(' ');
         // The unified hierarchy has an empty list of controllers.
-        let (controller, file) = match (file_system.next()?, file_system.nth(1)?) {
-            ("cgroup2", _) => ("", "memory.max"),
-            ("cgroup", options) if has(options, "memory") => ("memory", "memory.limit_in_bytes"),
+        let (controller, files): (_, &[&str]) = match (file_system.next()?, file_system.nth(1)?) {
+            ("cgroup2", _) => ("", &["memory.max", "memory.high"]),
+            ("cgroup", options) if has(options, "memory") => ("memory", &["memory.limit_in_bytes"]),
             _ => return None,
         };
         let group = groups.lines().find_map(|line| {
@@ -29,12 +29,13 @@ fn cgroup_limit(read: impl Fn(&Path) -> String) -> Option<u64> {
         })?;
         let mut fields = own.split(' ').skip(3);
         let (root, mount_point) = (fields.next()?, Path::new(fields.next()?));
-        let limit = |group: &Path| {
+        let limit = |group: &Path, file: &str| {
             let text = read(&mount_point.join(group).join(file));
             text.trim().parse::<u64>().ok()
         };
         let groups = group.strip_prefix(root).ok()?.ancestors();
-        groups.filter_map(limit).min()
+        let limits = groups.flat_map(|group| files.iter().map(move |file| (group, file)));
+        limits.filter_map(|(group, file)| limit(group, file)).min()
     };
     let mounts = read(Path::new("/proc/self/mountinfo"));
     mounts.lines().filter_map(limit_below).min()
@@ -71,6 +72,10 @@ mod tests {
         assert_eq!(limit(mounts, "0::/a/b/c", &files), Some(500));
         assert_eq!(limit(mounts, "0::/a/b/c", &files[..1]), None);
         assert_eq!(limit("", "", &files), None);
+        assert_eq!(
+            limit(mounts, "0::/a", &[("/cg/a/memory.high", "9")]),
+            Some(9)
+        );
         // In a cgroup namespace, the container's cgroup is the root.
         assert_eq!(limit(mounts, "0::/", &[("/cg/memory.max", "7")]), Some(7));
     }
