@@ -18,7 +18,10 @@ use super::{
 use crate::{
     access::{Guard, peer::Peer},
     engine::CombinedRouter,
-    http::{error::ApiError, swarm_api::SwarmApi},
+    http::{
+        error::ApiError,
+        swarm_api::{SwarmApi, add_version_headers},
+    },
 };
 
 /// The API as a service for one client; cheap to clone.
@@ -79,10 +82,17 @@ impl EngineService {
         let request = RequestBody::wrap(request);
         slot.track(match slot.rejection().map(ApiError::unavailable) {
             None => Either::Left(self.respond(request)),
-            Some(error) if request.uri().path().starts_with("/waxseal/") => {
-                Either::Right(std::future::ready(error.into_problem()))
+            Some(error) => {
+                let mut response = if request.uri().path().starts_with("/waxseal/") {
+                    error.into_problem()
+                } else {
+                    error.into_response()
+                };
+                // Without a version, some clients negotiate the oldest one and keep using it.
+                let newest = self.backend.swarm.versions.get().announced.newest;
+                add_version_headers(response.headers_mut(), newest);
+                Either::Right(std::future::ready(response))
             }
-            Some(error) => Either::Right(std::future::ready(error.into_response())),
         })
     }
 

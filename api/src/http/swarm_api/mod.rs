@@ -138,7 +138,7 @@ fn too_old(text: &str, oldest: ApiVersion) -> Response {
 }
 
 /// Adds the headers that clients use for version negotiation.
-fn add_version_headers(headers: &mut HeaderMap, newest: ApiVersion) {
+pub(crate) fn add_version_headers(headers: &mut HeaderMap, newest: ApiVersion) {
     const SERVER: HeaderValue =
         HeaderValue::from_static(concat!("Waxseal/", env!("CARGO_PKG_VERSION"), " (linux)"));
     if let Ok(newest) = HeaderValue::try_from(newest.to_string()) {
