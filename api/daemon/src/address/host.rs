@@ -7,7 +7,7 @@ use std::{
 };
 
 use if_addrs::IfAddr;
-use waxseal_net::source_address;
+use waxseal_net::{addresses::Stability, source_address};
 
 use super::{
     AddressError,
@@ -36,8 +36,13 @@ pub(super) struct LocalAddress {
     /// Length of the subnet's prefix, in bits.
     pub(super) prefix: u8,
     pub(super) link: Link,
-    /// True for an IPv6 privacy address, which expires within days.
-    pub(super) is_temporary: bool,
+    pub(super) stability: Stability,
+}
+
+impl LocalAddress {
+    fn is_temporary(&self) -> bool {
+        self.stability == Stability::Temporary
+    }
 }
 
 impl Host {
@@ -90,11 +95,14 @@ impl Host {
     /// Returns the address to choose instead of `address`. For a temporary address, that is its
     /// interface's stable address in the closest subnet, if there is one.
     pub(super) fn stable(&self, address: IpAddr) -> IpAddr {
-        let Some(temporary) = self.find(address).filter(|it| it.is_temporary) else {
+        let Some(temporary) = self.find(address).filter(|it| it.is_temporary()) else {
             return address;
         };
         let mut stable = self.on_interface(&temporary.interface, address);
-        stable.retain(|other| self.find(*other).is_some_and(|it| !it.is_temporary));
+        stable.retain(|other| {
+            self.find(*other)
+                .is_some_and(|it| it.stability == Stability::Stable)
+        });
         let prefix = Some(u32::from(temporary.prefix));
         let closeness = |other: &IpAddr| Reverse(shared_bits(address, *other).min(prefix));
         stable.into_iter().min_by_key(closeness).unwrap_or(address)
@@ -103,13 +111,13 @@ impl Host {
     /// Returns the entries that a node may choose from.
     fn candidates(&self) -> impl Iterator<Item = &LocalAddress> {
         let entries = self.addresses.iter();
-        entries.filter(|it| !it.is_temporary || self.stable(it.address) == it.address)
+        entries.filter(|it| !it.is_temporary() || self.stable(it.address) == it.address)
     }
 
     /// Returns the fix for container traffic that leaves from `source` instead of the advertised
     /// address.
     pub(crate) fn source_fix(&self, source: IpAddr) -> String {
-        match self.find(source).filter(|it| it.is_temporary) {
+        match self.find(source).filter(|it| it.is_temporary()) {
             Some(LocalAddress { interface, .. }) => format!(
                 "turn off temporary addresses with `sysctl \
                  net/ipv6/conf/{interface}/use_tempaddr=0`, and advertise {}",
@@ -195,8 +203,8 @@ fn local_addresses() -> Result<Vec<LocalAddress>, AddressError> {
         None if interfaces::is_docker_bridge(name) => Link::Engine,
         None => Link::Virtual,
     };
-    let temporary = waxseal_net::addresses::temporary().unwrap_or_else(|error| {
-        tracing::debug!(%error, "failed to list temporary IPv6 addresses");
+    let unstable = waxseal_net::addresses::unstable().unwrap_or_else(|error| {
+        tracing::debug!(%error, "failed to list IPv6 addresses");
         Vec::new()
     });
     Ok(interfaces
@@ -208,7 +216,10 @@ fn local_addresses() -> Result<Vec<LocalAddress>, AddressError> {
                 IfAddr::V6(address) => address.prefixlen,
             },
             link: link(&interface.name),
-            is_temporary: temporary.iter().any(|it| interface.ip() == *it),
+            stability: (unstable
+                .iter()
+                .find(|(address, _)| interface.ip() == *address))
+            .map_or(Stability::Stable, |(_, stability)| *stability),
             interface: interface.name,
         })
         .collect())

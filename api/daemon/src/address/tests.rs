@@ -3,6 +3,7 @@ use std::{collections::BTreeSet, net::IpAddr};
 use proptest::prelude::*;
 use waxseal_api_types::addresses::AddressChange;
 use waxseal_engine::EngineAddresses;
+use waxseal_net::addresses::Stability;
 
 use super::{host::LocalAddress, interfaces::Link, *};
 use crate::files::node_file::NodeFile;
@@ -14,14 +15,18 @@ fn ip(text: &str) -> IpAddr {
 }
 
 /// Returns a host with a loopback interface and these addresses, each written as `INTERFACE=IP`.
-/// A `~` marks a temporary address.
+/// A `~` marks a temporary address, and a `!` marks a deprecated one.
 fn host(entries: &str) -> Host {
     let entry = |text: &str| {
         let (interface, address) = text.split_once('=').unwrap();
         LocalAddress {
             interface: interface.to_owned(),
-            address: ip(address.trim_start_matches('~')),
-            is_temporary: address.starts_with('~'),
+            address: ip(address.trim_start_matches(['~', '!'])),
+            stability: match &address[..1] {
+                "~" => Stability::Temporary,
+                "!" => Stability::Deprecated,
+                _ => Stability::Stable,
+            },
             prefix: if address.contains(':') { 64 } else { 24 },
             link: match interface {
                 "docker0" => Link::Engine,
@@ -456,6 +461,8 @@ fn a_temporary_address_is_not_chosen_while_there_is_a_stable_one() {
     );
     let behind_nat = Addresses::new(ANY, "2001:db8::9", "", &here).unwrap();
     assert_eq!(engine(&behind_nat), "fd00:1::2 2001:db8::9");
+    let floating = host("eth0=~fd00:1::aa eth0=!fd00:1::1 eth0=fd00:1::2");
+    assert_eq!(floating.stable(ip("fd00:1::aa")), ip("fd00:1::2"));
     let only = host("eth0=~fd00:1::aa");
     assert_eq!(choose(ANY, "", &only).unwrap(), "[fd00:1::aa]:2377");
 }
