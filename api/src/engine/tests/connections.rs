@@ -40,6 +40,7 @@ async fn open(server: &Running, request: &str, status: u16) -> UnixStream {
     assert!(response.starts_with(&expected), "{response}");
     if status == 503 {
         assert!(response.contains("connections, and all"), "{response}");
+        assert!(response.contains("api-version: 1."), "{response}");
         assert_closed(&mut stream).await;
     }
     stream
