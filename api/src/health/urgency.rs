@@ -83,6 +83,8 @@ pub(super) fn in_context(inputs: &Inputs, state: &State, finding: Finding) -> Fi
         Code::ManagerWouldStayLocked if node.spec().desired_role() == NodeRole::Worker => {
             step(node.meta().updated_at, finding)
         }
+        // The manager confirmed the key after this warning was produced.
+        Code::UnlockKeyOutdated if pending(state, node).is_none() => finding.in_progress(),
         // A running manager picks up a new key, and enrolls, on its own.
         Code::UnlockKeyOutdated | Code::PeerUnlockUnavailable | Code::ManagerWouldStayLocked
             if is_reachable(node) && pending(state, node).is_some() =>
