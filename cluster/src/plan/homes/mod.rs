@@ -92,10 +92,16 @@ pub(super) fn sites(task: &Task) -> impl Iterator<Item = &Site> {
 
 /// Returns the IDs of the nodes that have a task's data, best first.
 pub(super) fn preferred_nodes(task: &Task) -> impl Iterator<Item = &str> {
-    let is_mounted =
-        move |source: &String| volumes::writable_volumes(task.spec()).any(|it| it == source);
-    let with_data = sites(task).filter(move |site| site.volumes.iter().any(is_mounted));
+    let with_data = sites(task).filter(|site| !site.volumes.is_empty());
     with_data.map(|site| site.node_id.as_str())
+}
+
+/// Returns the ID of the best node that has one of the volumes that a task still mounts.
+pub(super) fn node_with_mounted_data(task: &Task) -> Option<&str> {
+    let is_mounted =
+        |source: &String| volumes::writable_volumes(task.spec()).any(|it| it == source);
+    let site = sites(task).find(|site| site.volumes.iter().any(is_mounted))?;
+    Some(&site.node_id)
 }
 
 /// Returns a task's home, updated with where the task itself ran. Most tasks don't need a home.

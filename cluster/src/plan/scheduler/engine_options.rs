@@ -116,7 +116,7 @@ pub(in crate::plan) fn outdated_home<'a>(
     task: &Task,
 ) -> Option<&'a Node> {
     let option = required_option(state, task.spec())?;
-    let node = state.node(homes::preferred_nodes(task).next()?)?;
+    let node = state.node(homes::node_with_mounted_data(task)?)?;
     (option.is_ignored_by(node) && is_eligible(service, node) && !may_return(task, node))
         .then_some(&**node)
 }
