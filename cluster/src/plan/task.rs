@@ -74,6 +74,12 @@ pub(super) fn running_since(task: &Task) -> Option<OffsetDateTime> {
     opt_date_time(task.running_since.as_ref())
 }
 
+/// Returns when a task started running, or else when it was created. Tasks don't always run in the
+/// order of their creation.
+pub(super) fn active_since(task: &Task) -> OffsetDateTime {
+    running_since(task).unwrap_or_else(|| created_at(task))
+}
+
 pub(super) fn updated_at(task: &Task) -> Option<OffsetDateTime> {
     opt_date_time(task.meta().updated_at.as_ref())
 }

@@ -14,7 +14,7 @@ use self::volumes::{data_volumes, volume_name};
 use super::{
     outcome::has_started,
     scheduler::{constraint::requires_node, engine_options::spec_digest},
-    task::{created_at, running_since, status_time},
+    task::{active_since, created_at, running_since, status_time},
     times::opt_date_time,
 };
 use crate::{
@@ -79,8 +79,13 @@ pub(super) fn next_home(tasks: &[&Task], now: OffsetDateTime) -> Option<Home> {
     let newest_first = || tasks.iter().copied().rev();
     // With `start-first`, the old task outlives the replacements that fail.
     let runs = |task: &&Task| is_wanted(task) && observed_state(task) == TaskState::Running;
-    let last = (newest_first().find(runs))
-        .or_else(|| newest_first().find(|task| task.home.is_some() || has_started(task)))?;
+    let last = (newest_first().find(runs)).or_else(|| {
+        let known = tasks
+            .iter()
+            .copied()
+            .filter(|task| task.home.is_some() || has_started(task));
+        known.max_by_key(|task| active_since(task))
+    })?;
     home_after(last, now)
 }
 
@@ -117,8 +122,8 @@ fn home_after(task: &Task, now: OffsetDateTime) -> Option<Home> {
     is_needed.then_some(home)
 }
 
-/// Returns true if a constraint sent a task back to a volume that it had left. That node is its home
-/// immediately, and the volume that it used in the meantime isn't reported.
+/// Returns true if a constraint sent a task back to a volume that it had left. That node immediately
+/// becomes the task's home. The volume on the other node isn't reported.
 fn is_sent_back(home: &Home, task: &Task) -> bool {
     home.left.iter().any(|left| left.node_id == task.node_id)
         && requires_node(&task.spec().placement().constraints, &task.node_id)

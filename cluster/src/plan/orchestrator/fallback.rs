@@ -8,8 +8,12 @@ use super::{
     succession::lacks_engine,
 };
 use crate::{
-    objects::{Service, Task, TaskState, update_config::Order},
+    objects::{Service, Task, TaskState, tasks::is_waiting, update_config::Order},
     observed_state,
+    plan::{
+        scheduler::engine_options::{required_option, spec_digest},
+        task::active_since,
+    },
 };
 
 /// Returns the slot's last task that reached a node, if that task has an earlier spec and `new` has
@@ -20,12 +24,14 @@ pub(super) fn previous_task<'a>(
     slot: &Slot<'a>,
     new: &Task,
 ) -> Option<&'a Task> {
-    if !lacks_engine(view, service, new) {
-        return None;
-    }
+    required_option(view.state, new.spec()).filter(|_| is_waiting(new))?;
     let has_reached_node = |task: &&Task| observed_state(task) >= TaskState::Assigned;
-    let last = slot.tasks.iter().copied().rfind(has_reached_node)?;
-    (!view.matches_spec(service, last)).then_some(last)
+    let assigned = slot.tasks.iter().copied().filter(has_reached_node);
+    let last = assigned.max_by_key(|task| active_since(task))?;
+    // With the same digest, `new` may return to the node, so it doesn't need a fallback.
+    let is_held =
+        spec_digest(last.spec()) != spec_digest(new.spec()) && lacks_engine(view, service, new);
+    is_held.then_some(last)
 }
 
 /// Replaces the `previous` task with the same spec, as its restart policy allows.
@@ -37,7 +43,8 @@ pub(super) fn restart(
     new: &Task,
     draft: &mut Draft<'_>,
 ) {
-    // Unless `new` is only prepared, both tasks could run once it has an engine.
+    // If `new` is already set to run, an engine upgrade would start it while the restarted task is
+    // still running.
     let may_overlap = (service.spec().update).is_some_and(|it| it.order() == Order::StartFirst);
     if new.desired_state() >= TaskState::Running && !may_overlap {
         return;

@@ -4,7 +4,8 @@ use time::Duration;
 
 use super::{
     View,
-    slot::{SlotState, is_displaced, settle, slots_of},
+    global::is_eligible,
+    slot::{SlotState, settle, slots_of},
 };
 use crate::{
     State, is_final,
@@ -67,8 +68,9 @@ fn waiting_slots<'a>(state: &'a State, service: &Service) -> Vec<WaitingSlot<'a>
             return None;
         };
         let has_node = !is_global
-            || !is_displaced(view, newest)
-                && has_availability(view.node(&newest.node_id)?, Availability::Active);
+            || view.node(&newest.node_id).is_some_and(|node| {
+                is_eligible(service, node) && has_availability(node, Availability::Active)
+            });
         let delay = at - now;
         has_node.then_some(WaitingSlot {
             last,

@@ -46,7 +46,7 @@ impl<'a> Addresses<'a> {
             || (self.state.task_overlays(task)).any(|network| is_nearly_full(&network.id))
     }
 
-    /// Like [`Addresses::take`], but reserves the available addresses even if a network is full.
+    /// Like [`Addresses::take`], but reserves all remaining addresses if a network has too few.
     pub(super) fn hold(&mut self, networks: &[&'a Arc<Network>], node: &'a Node) {
         for network in networks {
             if self.take(&[*network], node).is_err() {

@@ -48,7 +48,11 @@ pub(super) fn hold_addresses<'a>(
     if scarce.is_empty() {
         return;
     }
-    for task in state.services().flat_map(|it| restarting_tasks(state, it)) {
+    let users = state.services().filter(|service| {
+        let mut networks = state.overlays(service.spec().task(), &service.endpoint().ports);
+        networks.any(|network| scarce.contains(network.id.as_str()))
+    });
+    for task in users.flat_map(|it| restarting_tasks(state, it)) {
         let mut networks = addresses.networks_of(task);
         networks.retain(|network| scarce.contains(network.id.as_str()));
         if let Some(node) = state.node(&task.node_id) {

@@ -94,6 +94,7 @@ impl<'a> Load<'a> {
 
     /// Adds a live task to the node's load. `given` lists the task's generic resources.
     pub(super) fn add(&mut self, task: &'a Task, given: &[GenericResource]) {
+        self.tasks += u32::from(is_wanted(task));
         self.occupy(task, given, is_wanted(task));
     }
 
@@ -105,7 +106,6 @@ impl<'a> Load<'a> {
 
     fn occupy(&mut self, task: &'a Task, given: &[GenericResource], is_counted: bool) {
         if is_counted {
-            self.tasks += 1;
             *self.tasks_by_service.entry(&task.service_id).or_default() += 1;
         }
         // A stopping task keeps its resources and ports until it has exited.

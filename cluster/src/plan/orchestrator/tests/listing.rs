@@ -68,6 +68,14 @@ fn a_task_that_is_not_restarted_is_shut_down() {
     world.run();
     assert_eq!(listed(&world), [(Shutdown, Failed); 2]);
 
+    let mut world = after_exit(global("web"), policy(Condition::Any, 0), Failed);
+    world.change_service("web", |spec| {
+        let placement = task_spec(spec).placement.get_or_insert_default();
+        placement.constraints = vec!["node.id!=n1".to_owned()];
+    });
+    world.run();
+    assert_eq!(listed(&world), [(Shutdown, Failed)]);
+
     for availability in [Availability::Pause, Availability::Drain] {
         let mut world = after_exit(global("web"), policy(Condition::Any, 0), Failed);
         world.change_node("n1", |spec| spec.availability = availability as i32);

@@ -261,8 +261,12 @@ fn the_previous_spec_is_restarted_while_an_update_waits() {
 fn the_previous_spec_is_not_restarted_once_the_new_one_has_run() {
     let mut world = from_earlier_release(image("web"));
     world.keep_history(5);
-    world.add_node(node("n2", NEW));
+    let old = world.only("web").id;
     update_image(&mut world);
+    world.report(&old, TaskState::Failed);
+    world.run_for(Duration::MINUTE);
+    world.add_node(node("n2", NEW));
+    world.run_for(Duration::MINUTE);
     assert_eq!(running(&world), ["web:2@n2"]);
     set_availability(&mut world, "n2", Availability::Drain);
     world.run_for(Duration::MINUTE);
