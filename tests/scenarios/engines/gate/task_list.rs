@@ -1,7 +1,7 @@
 //! Tests the task list that monitors and schedulers poll, for containers and native tasks.
 
 use anyhow::{Result, ensure};
-use waxseal_tests::{Cli, EngineSwarm, eventually, scenario};
+use waxseal_tests::{Cli, EngineSwarm, eventually, processes_below, scenario};
 
 use super::{SOON, create, say, tasks_are};
 
@@ -16,7 +16,11 @@ fn exited_tasks_are_listed_as_in_stock_swarm() -> Result<()> {
             scheduled_runs(swarm.docker(), &format!("cron-{name}"), image)?;
             restart_delay(swarm.docker(), &format!("crash-{name}"), image)?;
         }
-        Ok(())
+        let tasks = swarm.managers.nodes[0].exec_root().join("tasks");
+        eventually("the native task has stopped", SOON, || {
+            ensure!(processes_below(&tasks)?.is_empty());
+            Ok(())
+        })
     })
 }
 
