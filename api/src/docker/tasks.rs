@@ -9,7 +9,6 @@ use waxseal_api_types::docker;
 use waxseal_cluster::{
     Lookup, State,
     access::Scope,
-    is_final,
     networks::{NetworkTable, attachments_of},
     objects::{self, IpamOptions, NetworkAttachment, Task, TaskState, TaskStatus},
     observed_state,
@@ -329,7 +328,11 @@ fn is_up_to_date(state: &State, task: &Task) -> bool {
             TaskState::Shutdown | TaskState::Orphaned
         );
     // A removed replica's history has no progress to show.
-    let is_history = task.desired_state() == TaskState::Remove && is_final(task);
+    let is_history = task.desired_state() == TaskState::Remove
+        && matches!(
+            observed_state(task),
+            TaskState::Complete | TaskState::Failed | TaskState::Rejected
+        );
     state.service(&task.service_id).is_some_and(|service| {
         is_current(service, task, node) && !is_replaced(state, service, task)
     }) && !has_left_node
