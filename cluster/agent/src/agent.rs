@@ -3,10 +3,11 @@
 use std::{
     collections::BTreeMap,
     sync::{Arc, atomic::Ordering},
+    time::Duration,
 };
 
 use futures::future::BoxFuture;
-use tokio::sync::watch;
+use tokio::{sync::watch, time::timeout};
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 use tracing::warn;
 use waxseal_cluster::objects::{NodeReport, TaskStatus};
@@ -26,6 +27,9 @@ use crate::{
         versions::deliver_versions,
     },
 };
+
+/// How long a shutdown waits to report a stopped engine, which the gate notices within 3 seconds.
+const LAST_REPORT_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// An error from starting an agent.
 #[derive(Debug, thiserror::Error)]
@@ -146,12 +150,23 @@ impl Agent {
 
     /// Stops the agent. Tasks keep running and are adopted at the next start.
     pub async fn shutdown(self) {
+        self.report_stopped_engine().await;
         abort_and_wait(self.sessions).await;
         abort_and_wait(self.managers).await;
         abort_and_wait(self.renewals).await;
         abort_and_wait(self.versions).await;
         abort_and_wait(self.identities).await;
         abort_and_wait(self.worker).await;
+    }
+
+    /// If the engine has just stopped, waits until the managers know. That tells them that the host
+    /// is shutting down, so tasks with local volumes wait for it.
+    async fn report_stopped_engine(&self) {
+        let gate = self.context.containers.gate.as_ref();
+        if gate.is_some_and(|gate| gate.has_disconnected()) {
+            let mut reported = self.context.reported_offline.subscribe();
+            let _ = timeout(LAST_REPORT_TIMEOUT, reported.wait_for(|is_sent| *is_sent)).await;
+        }
     }
 
     /// Stops the agent and its tasks, and deletes the task records. This takes as long as the

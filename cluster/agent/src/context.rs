@@ -101,6 +101,8 @@ pub(crate) struct AgentContext {
     pub(crate) renewal_requests: RenewalRequests,
     /// The number of renewals so far. When it changes, the session restarts.
     pub(crate) renewals: watch::Sender<u64>,
+    /// True if the last description that a manager accepted says that the engine is offline.
+    pub(crate) reported_offline: watch::Sender<bool>,
     /// The latest certificate request, used to recognize the responses that belong to it.
     newest_csr: Mutex<Option<String>>,
     recent_failures: Mutex<RecentFailures>,
@@ -144,6 +146,7 @@ impl AgentContext {
             unsaved: Notify::new(),
             renewal_requests: RenewalRequests::default(),
             renewals: watch::Sender::new(0),
+            reported_offline: watch::Sender::new(false),
             newest_csr: Mutex::default(),
             recent_failures: Mutex::default(),
         }

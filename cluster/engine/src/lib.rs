@@ -194,6 +194,11 @@ impl Gate {
         self.context.status.subscribe()
     }
 
+    /// Returns true if the engine has disconnected. Its status shows that a few seconds later.
+    pub fn has_disconnected(&self) -> bool {
+        presence::is_closed(&self.context)
+    }
+
     /// Makes the engine join as this node, or leave if `membership` is `None`. A node that is
     /// starting or locked doesn't call this.
     pub fn set_membership(&self, membership: Option<Membership>) {

@@ -26,16 +26,24 @@ pub(crate) const ARRIVAL_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 /// suspension, the engine's next heartbeat still arrives within [`TIMEOUT`].
 const PAUSE_THRESHOLD: Duration = Duration::from_secs(5);
 
+/// Returns true if the engine has closed its session, and hasn't opened another.
+pub(crate) fn is_closed(context: &GateContext) -> bool {
+    let session = context.session.lock().clone();
+    session.is_some_and(|session| session.closed.is_cancelled())
+        && context.former_roots().is_empty()
+}
+
 /// Watches the engine. Never returns.
 pub(crate) async fn watch(context: Arc<GateContext>, clock: Arc<dyn Clock>) {
     let (mut checked, mut is_first_check) = (Instant::now(), true);
     let mut closed_checks = 0;
     loop {
         sleep(INTERVAL).await;
-        let session = context.session.lock().clone();
-        let is_closed = session.is_some_and(|session| session.closed.is_cancelled())
-            && context.former_roots().is_empty();
-        closed_checks = if is_closed { closed_checks + 1 } else { 0 };
+        closed_checks = if is_closed(&context) {
+            closed_checks + 1
+        } else {
+            0
+        };
         context.set_limitation(PLUGIN_ENGINE_OFFLINE, closed_checks >= CLOSED_CHECKS);
         let now = Instant::now();
         if now - mem::replace(&mut checked, now) > PAUSE_THRESHOLD {

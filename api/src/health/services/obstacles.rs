@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use waxseal_cluster::{
     State, abridged,
     objects::{Node, Service, Task, mount, service_spec::Mode},
-    plan::{Obstacle, parse_constraints},
+    plan::{Obstacle, REBOOT_TIMEOUT, parse_constraints},
     service_name, shell_word,
 };
 
@@ -48,6 +48,17 @@ pub(super) fn explain(
             (
                 format!("node {label} could run it, but is down"),
                 format!("bring {label} back"),
+            )
+        }
+        Obstacle::Rebooting(node) => {
+            let (label, id) = (state.node_label(node), &node.id);
+            (
+                format!("node {label} has its volume, and was shut down"),
+                format!(
+                    "start {label}; the task waits for {} minutes, and then moves to another \
+                     node; to move it now, run waxseal node update --availability drain {id}",
+                    REBOOT_TIMEOUT.whole_minutes()
+                ),
             )
         }
         Obstacle::EngineOffline(node) => {

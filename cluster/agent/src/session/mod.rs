@@ -23,7 +23,7 @@ use std::{
 use tokio::{sync::watch, time};
 use tonic::{Request, Streaming};
 use tracing::{debug, info, warn};
-use waxseal_cluster::objects::NodeDescription;
+use waxseal_cluster::{objects::NodeDescription, plan::PLUGIN_ENGINE_OFFLINE};
 use waxseal_wire::{
     ManagerChannel, Reason, announce_time,
     assignments::{AssignedSet, AssignmentStream},
@@ -125,6 +125,9 @@ impl SessionLoop {
             .inspect_err(|_| context.recent_failures().failed(&manager.address))?;
         info!(manager = %manager.address, session = %first.session_id, "session registered");
         held_values::keep_listed(&context, &first.kept_values);
+        let mut plugins = description.engine().plugins.iter();
+        let is_offline = plugins.any(|plugin| plugin.name == PLUGIN_ENGINE_OFFLINE);
+        context.reported_offline.send_replace(is_offline);
         self.session_id.clone_from(&first.session_id);
         self.backoff.reset();
         self.failures = 0;

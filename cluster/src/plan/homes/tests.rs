@@ -1,6 +1,6 @@
 //! Tests that tasks stay with their volumes, and that a volume that stays behind is recorded.
 
-use std::collections::BTreeMap;
+use std::{assert_matches, collections::BTreeMap};
 
 use proptest::prelude::*;
 use time::Duration;
@@ -20,7 +20,7 @@ use crate::{
     },
     observed_state,
     plan::{
-        Obstacle, Place, build_task, obstacle_on_available_nodes,
+        Obstacle, Place, ShortfallCause, build_task, obstacle_on_available_nodes, shortfall,
         testing::{
             World, container, engine, engine_node, global, replicated, replicated_job, task_spec,
         },
@@ -343,24 +343,65 @@ fn a_replacement_waits_for_a_node_that_is_reconnecting() {
     }
 }
 
+/// Makes `n2` report whether its engine is offline.
+fn describe(world: &mut World, is_offline: bool) {
+    let mut node = engine_node("n2");
+    let plugins = &mut engine(&mut node).plugins;
+    // A running task fails only once its engine is reported as lost.
+    let names = [PLUGIN_ENGINE_OFFLINE, PLUGIN_ENGINE_LOST].into_iter();
+    plugins.extend(names.filter(|_| is_offline).map(|name| PluginDescription {
+        r#type: PLUGIN_TYPE.to_owned(),
+        name: name.to_owned(),
+    }));
+    let nodes = vec![NodeObservation {
+        node_id: node.id,
+        description: node.description,
+        ..NodeObservation::default()
+    }];
+    world.apply(Op::ObserveNodes(ObserveNodes { nodes }));
+}
+
+#[test]
+fn a_replacement_waits_for_a_node_that_was_shut_down() {
+    for (seconds, expected) in [(20, "n2"), (280, "n2"), (310, "n1 pgdata@n2")] {
+        let mut world = on_busy_node(db());
+        describe(&mut world, true);
+        world.set_node_state("n2", NodeState::Down);
+        world.run();
+        let cause = shortfall(&world.state, world.service("db"), world.now).map(|it| it.cause);
+        assert_matches!(
+            cause,
+            Some(ShortfallCause::Unscheduled(_, Obstacle::Rebooting(_)))
+        );
+        assert_eq!(world.only("db").status().err, "");
+        world.run_for(Duration::seconds(seconds));
+        // The daemon returns first. The old task is reported only once the engine is back.
+        world.set_node_state("n2", NodeState::Ready);
+        world.settle();
+        world.pass(Duration::seconds(25));
+        world.settle();
+        describe(&mut world, false);
+        world.settle();
+        world.run();
+        assert_eq!(place(&world), expected, "{seconds}");
+    }
+}
+
+#[test]
+fn a_drain_ends_the_wait_for_a_node_that_was_shut_down() {
+    let mut world = on_busy_node(db());
+    describe(&mut world, true);
+    world.set_node_state("n2", NodeState::Down);
+    world.run();
+    // Tasks without data don't wait.
+    assert!(!world.spread("filler").contains_key("n2") && world.running("filler") == 2);
+    assert_eq!(world.running("db"), 0);
+    set_availability(&mut world, "n2", Availability::Drain);
+    assert_eq!(place(&world), "n1 pgdata@n2");
+}
+
 #[test]
 fn a_replacement_waits_briefly_for_an_engine_that_restarts() {
-    let describe = |world: &mut World, is_offline: bool| {
-        let mut node = engine_node("n2");
-        let plugins = &mut engine(&mut node).plugins;
-        // A running task fails only once its engine is reported as lost.
-        let names = [PLUGIN_ENGINE_OFFLINE, PLUGIN_ENGINE_LOST].into_iter();
-        plugins.extend(names.filter(|_| is_offline).map(|name| PluginDescription {
-            r#type: PLUGIN_TYPE.to_owned(),
-            name: name.to_owned(),
-        }));
-        let nodes = vec![NodeObservation {
-            node_id: node.id,
-            description: node.description,
-            ..NodeObservation::default()
-        }];
-        world.apply(Op::ObserveNodes(ObserveNodes { nodes }));
-    };
     for (seconds, expected) in [(20, "n2"), (40, "n1 pgdata@n2")] {
         let mut world = on_busy_node(db());
         describe(&mut world, true);

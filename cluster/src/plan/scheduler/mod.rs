@@ -11,7 +11,7 @@ pub(super) mod filter;
 mod holds;
 pub(super) mod load;
 pub(super) mod obstacle;
-mod returns;
+pub(super) mod returns;
 mod spread;
 
 #[cfg(test)]
@@ -328,10 +328,13 @@ fn assign_to<'a>(task: &'a Task, load: &mut Load<'a>, now: OffsetDateTime, chang
 
 /// Records why a task is pending, unless the reason is unchanged.
 fn set_wait_reason(task: &Task, reason: &str, now: OffsetDateTime, changes: &mut Changes) {
-    let is_known = observed_state(task) == TaskState::Pending && task.status().err == reason;
-    if !is_known {
-        let message = "pending task scheduling".to_owned();
-        let status = status(TaskState::Pending, message, reason.to_owned(), now);
+    set_pending(task, "pending task scheduling", reason, now, changes);
+}
+
+fn set_pending(task: &Task, message: &str, err: &str, now: OffsetDateTime, changes: &mut Changes) {
+    let known = task.status();
+    if (observed_state(task), &*known.message, &*known.err) != (TaskState::Pending, message, err) {
+        let status = status(TaskState::Pending, message.to_owned(), err.to_owned(), now);
         changes.set_status(task, status);
     }
 }

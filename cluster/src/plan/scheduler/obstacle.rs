@@ -50,6 +50,8 @@ pub enum Obstacle<'a> {
     EngineOffline(&'a Node),
     /// This node could run the task if it weren't down.
     Down(&'a Node),
+    /// This node has the task's volume, and was shut down. The task waits for it for a while.
+    Rebooting(&'a Node),
     /// This node could run the task if it weren't drained.
     Drained(&'a Node),
     /// This node could run the task if it weren't paused.
@@ -93,6 +95,7 @@ impl<'a> Obstacle<'a> {
             Obstacle::Drained(_)
             | Obstacle::Paused(_)
             | Obstacle::EngineOffline(_)
+            | Obstacle::Rebooting(_)
             | Obstacle::Down(_) => 4,
             Obstacle::Predecessor => 5,
             Obstacle::Queued => 6,

@@ -9,23 +9,51 @@ use super::{
     assign_to,
     filter::{TaskRequirements, Unfit},
     load::{Fleet, Load},
-    set_wait_reason,
+    set_pending,
 };
 use crate::{
     State, is_final,
     objects::{
-        Availability, NodeState, Task, TaskState,
-        nodes::{has_availability, is_member, node_state},
-        tasks::is_wanted,
+        Availability, Node, NodeState, Task, TaskState,
+        nodes::{PLUGIN_ENGINE_OFFLINE, has_availability, has_limitation, is_member, node_state},
+        tasks::{is_waiting, is_wanted},
     },
     observed_state,
     plan::{
         changes::Changes, homes::preferred_nodes, orchestrator::stop_deadline, task::created_at,
+        times::opt_date_time,
     },
 };
 
 /// How long a task waits for its node's engine to restart, or for other slots' tasks to stop there.
 const HOME_TIMEOUT: Duration = Duration::seconds(30);
+/// How long a task waits for a node that was shut down. A physical server can take minutes to boot.
+pub const REBOOT_TIMEOUT: Duration = Duration::minutes(5);
+
+/// The status message of a task that waits.
+const WAITING: &str = "waiting for the node that has the task's volume";
+
+/// Returns the node that has a waiting task's data, if that node was shut down and may still return.
+pub(in crate::plan) fn rebooting_home<'a>(
+    state: &'a State,
+    task: &Task,
+    now: OffsetDateTime,
+) -> Option<&'a Node> {
+    let id = preferred_nodes(task)
+        .next()
+        .filter(|_| task.node_id.is_empty() && is_waiting(task))?;
+    let node = state.node(id)?;
+    (has_availability(node, Availability::Active) && is_rebooting(node, task, now))
+        .then_some(&**node)
+}
+
+/// An orderly shutdown stops the engine first, and the daemon reports that before it exits. A host
+/// that crashes or loses its network reports nothing, so its tasks don't wait.
+fn is_rebooting(node: &Node, task: &Task, now: OffsetDateTime) -> bool {
+    node_state(node) != NodeState::Ready
+        && has_limitation(node, PLUGIN_ENGINE_OFFLINE)
+        && now - created_at(task) < REBOOT_TIMEOUT
+}
 
 /// Whether a task returns to, waits for, or leaves a node that has its data.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -91,7 +119,7 @@ impl<'a> Returns<'a> {
                     Choice::Wait if !is_free => continue,
                     _ if !changes.has_capacity() => {}
                     // Don't report this as an error, because Docker's progress bars would print it.
-                    Choice::Wait => set_wait_reason(task, Default::default(), self.now, changes),
+                    Choice::Wait => set_pending(task, WAITING, "", self.now, changes),
                     Choice::Return => {
                         let networks = addresses.networks_of(task);
                         if addresses.take(&networks, load.node).is_err() {
@@ -124,12 +152,21 @@ impl<'a> Returns<'a> {
         position: usize,
     ) -> Choice {
         let (state, now, node) = (self.state, self.now, load.node);
-        let is_available = is_member(node)
-            && has_availability(node, Availability::Active)
-            && node_state(node) != NodeState::Down;
+        let is_available = is_member(node) && has_availability(node, Availability::Active);
         if !is_available || !needs.allows(node) || load.is_avoided(&task.service_id) {
             return Choice::Leave;
         }
+        if is_rebooting(node, task, now) {
+            return Choice::Wait;
+        }
+        if node_state(node) == NodeState::Down {
+            return Choice::Leave;
+        }
+        // A node that has just returned needs time to start its engine and to report its old tasks.
+        let changed_at = opt_date_time(node.meta().updated_at.as_ref());
+        let is_starting = now - created_at(task) < REBOOT_TIMEOUT + HOME_TIMEOUT
+            && changed_at.is_some_and(|at| now - at < HOME_TIMEOUT);
+        let is_new = is_starting || now - created_at(task) < HOME_TIMEOUT;
         let occupants = self.occupants.entry(position);
         let occupants = occupants.or_insert_with(|| Occupants::from_node(state, &node.id));
         let old = occupants.by_slot.get(&(&*task.service_id, task.slot));
@@ -140,7 +177,7 @@ impl<'a> Returns<'a> {
             if is_wanted(old) {
                 is_prepared
             } else {
-                stop_deadline(old).is_some_and(|deadline| now < deadline)
+                is_starting || stop_deadline(old).is_some_and(|deadline| now < deadline)
             }
         };
         if !old.iter().all(stops_first) {
@@ -148,7 +185,6 @@ impl<'a> Returns<'a> {
         }
         // A node is neither ready nor down while it reconnects, such as to a new leader.
         let is_ready = node_state(node) == NodeState::Ready;
-        let is_new = now - created_at(task) < HOME_TIMEOUT;
         match needs.unfit_if_available(load) {
             None if is_ready && (is_prepared || old.is_empty()) => Choice::Return,
             None => Choice::Wait,

@@ -15,7 +15,10 @@ use super::{
         Outcome, declared_check_time, has_failed, outcome, recovery_time, restart_delay, run_time,
         was_interrupted,
     },
-    scheduler::obstacle::{Obstacle, lacks_node, obstacle},
+    scheduler::{
+        obstacle::{Obstacle, lacks_node, obstacle},
+        returns::rebooting_home,
+    },
     task::{created_at, exited_on_its_own, status_time, stop_grace_period},
     times::{clamped_duration, opt_date_time},
     versions::{has_health_check, held_withdrawn_version, is_replaced},
@@ -306,6 +309,12 @@ fn slot_cause<'a>(
     let start_period = start_period.map_or(Duration::ZERO, clamped_duration);
     let waits = (start_period.saturating_add(declared_check_time(newest)))
         .saturating_add(stop_grace_period(newest));
+    if let Some(node) = rebooting_home(state, newest, now) {
+        return Some(ShortfallCause::Unscheduled(
+            newest,
+            Obstacle::Rebooting(node),
+        ));
+    }
     match lacks_node(newest).then(|| obstacles.find(state, newest)) {
         Some(Obstacle::Queued)
             if !*obstacles
