@@ -2617,14 +2617,24 @@ pub struct Task {
 /// engines ignore, have one.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Home {
+    /// The node that has the slot's data.
     #[prost(message, optional, tag = "1")]
     pub site: ::core::option::Option<Site>,
-    /// Another node on which a task has started since, but hasn't run for long.
+    /// Another node on which a later task has started, but hasn't run for long.
     #[prost(message, optional, tag = "2")]
     pub trial: ::core::option::Option<Site>,
     /// Earlier values of `site`, oldest first.
     #[prost(message, repeated, tag = "3")]
     pub left: ::prost::alloc::vec::Vec<Site>,
+}
+/// A removed service whose local volumes are still on their nodes.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct FormerService {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// By slot. A new service with the same name starts with these homes.
+    #[prost(btree_map = "uint64, message", tag = "2")]
+    pub homes: ::prost::alloc::collections::BTreeMap<u64, Home>,
 }
 /// A node on which a slot's task has started.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -5549,10 +5559,13 @@ pub struct UpdateService {
     #[prost(message, optional, tag = "5")]
     pub update_status: ::core::option::Option<UpdateStatus>,
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct RemoveService {
     #[prost(string, tag = "1")]
     pub service_id: ::prost::alloc::string::String,
+    /// Becomes `FormerService.homes`. Ignored below feature level 19.
+    #[prost(btree_map = "uint64, message", tag = "483")]
+    pub homes: ::prost::alloc::collections::BTreeMap<u64, Home>,
 }
 /// Decisions made by the orchestrator and the scheduler. The changes are independent: a change that
 /// no longer applies is skipped, and the others are applied.
@@ -6017,6 +6030,9 @@ pub struct StateSnapshot {
     /// Oldest first.
     #[prost(message, repeated, tag = "40")]
     pub certificate_orders: ::prost::alloc::vec::Vec<CertificateOrder>,
+    /// Oldest first.
+    #[prost(message, repeated, tag = "484")]
+    pub former_services: ::prost::alloc::vec::Vec<FormerService>,
 }
 /// Readmits nodes whose records were restored from a backup. Other nodes are skipped.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

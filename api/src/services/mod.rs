@@ -29,7 +29,7 @@ use waxseal_cluster::{
         CreateService, RemoveService, Service, ServiceSpec, UpdateService, command::Op,
         container_spec::PullOptions, service_spec::Mode,
     },
-    plan::{check_version_labels, is_host_image},
+    plan::{check_version_labels, homes_at_removal, is_host_image},
     service_name, validate_service_spec,
 };
 use zeroize::Zeroizing;
@@ -445,13 +445,15 @@ async fn remove(
     Caller(actor): Caller,
     Id(id): Id,
 ) -> Result<Response, ApiError> {
-    let service = api
-        .store
-        .read(move |state| found_visible::<Service>(state, &scope, "service", &id))
-        .await??;
-    let op = Op::RemoveService(RemoveService {
-        service_id: service.id.clone(),
-    });
+    let now = api.node.now();
+    let removal = move |state: &State| {
+        let service = found_visible::<Service>(state, &scope, "service", &id)?;
+        Ok::<_, ApiError>(RemoveService {
+            service_id: service.id.clone(),
+            homes: homes_at_removal(state, &service, now),
+        })
+    };
+    let op = Op::RemoveService(api.store.read(removal).await??);
     api.propose(actor, op).await?;
     Ok(respond::empty(StatusCode::OK))
 }

@@ -201,6 +201,7 @@ fn op(state: &State, step: &Step) -> Option<Op> {
         }),
         Step::RemoveService(id) => Op::RemoveService(RemoveService {
             service_id: format!("v{id}"),
+            ..Default::default()
         }),
         Step::CreateTask(id, service, node) => {
             state.service(&format!("v{service}"))?;

@@ -6,8 +6,9 @@ use super::effect::Effect;
 use crate::{
     Refusal,
     objects::{
-        CreateService, Endpoint, JobStatus, RemoveService, Service, ServiceSpec, Task, TaskState,
-        UpdateService, UpdateStatus, Version, names, service_spec::Mode, update_status,
+        CreateService, Endpoint, FormerService, JobStatus, RemoveService, Service, ServiceSpec,
+        Task, TaskState, UpdateService, UpdateStatus, Version, names, service_spec::Mode,
+        update_status,
     },
     state::{
         State,
@@ -146,8 +147,12 @@ impl State {
         op: &RemoveService,
         stamp: &Stamp,
     ) -> Result<Effect, Refusal> {
-        if !self.services.contains_key(&op.service_id) {
+        let Some(service) = self.services.get(&op.service_id) else {
             return Err(Refusal::not_found("service", &op.service_id));
+        };
+        if self.enforces_versions() {
+            let (name, homes) = (names::service_name(service).to_owned(), op.homes.clone());
+            self.former_services.insert(FormerService { name, homes });
         }
         self.identity.generations.remove(&op.service_id);
         let mut changes = vec![self.set_service(&op.service_id, None)];
@@ -546,6 +551,7 @@ mod tests {
         let mut state = with_running_service();
         let op = RemoveService {
             service_id: "svc1".into(),
+            ..Default::default()
         };
         let applied = run(&mut state, Op::RemoveService(op.clone())).unwrap();
         assert_eq!(applied.changes.len(), 2);

@@ -169,7 +169,14 @@ mod tests {
     fn a_task_may_outlive_its_service() {
         let mut state = with_running_service();
         let service_id = state.services().next().unwrap().id.clone();
-        run(&mut state, Op::RemoveService(RemoveService { service_id })).unwrap();
+        run(
+            &mut state,
+            Op::RemoveService(RemoveService {
+                service_id,
+                ..Default::default()
+            }),
+        )
+        .unwrap();
         assert!(state.tasks().any(|task| !is_final(task)));
         let problems = inspect(&state, OffsetDateTime::UNIX_EPOCH).problems;
         assert!(!problems.iter().any(|text| text.starts_with("task ")));

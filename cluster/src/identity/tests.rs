@@ -315,7 +315,14 @@ fn only_a_tasks_own_node_gets_its_identity_and_only_until_it_stops() {
     run(&mut failed, report("w1", "t1", TaskState::Failed)).unwrap();
     assert!(failed.identity_subject("w1", "t1").is_err());
     let service_id = "s1".to_owned();
-    run(&mut state, Op::RemoveService(RemoveService { service_id })).unwrap();
+    run(
+        &mut state,
+        Op::RemoveService(RemoveService {
+            service_id,
+            ..Default::default()
+        }),
+    )
+    .unwrap();
     assert!(state.identity_subject("w1", "t1").is_err());
 }
 

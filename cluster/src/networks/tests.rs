@@ -473,6 +473,7 @@ fn ports_are_unique_and_dynamic_ones_stay() {
     assert!(run(&mut state, create_service("c", on_nodes("c"))).is_err());
     let remove = Op::RemoveService(RemoveService {
         service_id: "a".into(),
+        ..Default::default()
     });
     run(&mut state, remove).unwrap();
     run(&mut state, create_service("c", on_nodes("c"))).unwrap();
@@ -577,6 +578,7 @@ fn a_removed_network_lives_on_for_its_last_tasks() {
     assert_eq!(used, "network id-front is in use by service svc");
     let service = Op::RemoveService(RemoveService {
         service_id: "svc".into(),
+        ..Default::default()
     });
     run(&mut state, service).unwrap();
     run(&mut state, remove()).unwrap();
@@ -627,6 +629,7 @@ fn a_new_macvlan_network_waits_for_engines_that_still_have_the_former_one() {
     let task = state.tasks().next().unwrap().clone();
     let service = Op::RemoveService(RemoveService {
         service_id: "svc".into(),
+        ..Default::default()
     });
     run(&mut state, service).unwrap();
     let remove = Op::RemoveNetwork(RemoveNetwork {
@@ -714,7 +717,7 @@ proptest! {
                     spec: Some(spec),
                     ..UpdateService::default()
                 })),
-                4 => run(&mut state, Op::RemoveService(RemoveService { service_id: name })),
+                4 => run(&mut state, Op::RemoveService(RemoveService { service_id: name, ..Default::default() })),
                 5 => run(&mut state, Op::RemoveNetwork(RemoveNetwork { network_id: format!("id-{net}") })),
                 6 | 7 => {
                     let task = state.tasks().nth(index % 7).cloned();

@@ -126,7 +126,7 @@ impl Facts {
             tasks: _, address_book: _,
             // Confinement neither changes these nor affects how they are served.
             cipher: _, cluster: _, nodes: _, bans: _, certificates: _, join_tokens: _, identity: _,
-            earlier_versions: _, usage: _, lifetimes: _,
+            earlier_versions: _, former_services: _, usage: _, lifetimes: _,
             // Every command can change these.
             version: _, last_time: _, audit: _, last_uses: _, activity: _,
             // These are derived from objects that have facts.

@@ -64,7 +64,10 @@ fn tasks_of(world: &World, service: &str) -> usize {
 
 fn remove(world: &mut World, service: &str) {
     let service_id = service.to_owned();
-    world.apply(Op::RemoveService(RemoveService { service_id }));
+    world.apply(Op::RemoveService(RemoveService {
+        service_id,
+        ..Default::default()
+    }));
 }
 
 #[test]

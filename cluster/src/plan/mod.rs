@@ -54,7 +54,9 @@ pub use crate::objects::nodes::MemberView;
 pub use changes::{MAX_CHANGES, MAX_TASK_BYTES, into_commands};
 pub use confinement_preview::Preview;
 pub use fencing::{FENCE_INTERVAL, Fence, FenceOrders};
-pub use homes::{LEFT_VOLUME_MEMORY, NodeVolumes, home_volumes, left_volumes};
+pub use homes::{
+    LEFT_VOLUME_MEMORY, NodeVolumes, home_volumes, left_volumes, saved::homes_at_removal,
+};
 pub use images::{ImageLookup, ServiceImage};
 pub use networks::{
     is_key_rotation_due, key_rotation, new_ingress, nodes_without_ingress,

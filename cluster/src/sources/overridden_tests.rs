@@ -271,7 +271,10 @@ fn a_rejected_file_does_not_come_back_without_a_trial() {
             let service_id = "app".into();
             run(
                 &mut state,
-                Op::RemoveService(crate::objects::RemoveService { service_id }),
+                Op::RemoveService(crate::objects::RemoveService {
+                    service_id,
+                    ..Default::default()
+                }),
             )
             .unwrap();
             file.remove(&mut state);
@@ -313,7 +316,14 @@ fn a_rejected_file_is_retried_only_once_the_service_that_it_broke_exists_again()
     });
     run(&mut state, Op::ChangeVersions(op)).unwrap();
     let service_id = "b".into();
-    run(&mut state, Op::RemoveService(RemoveService { service_id })).unwrap();
+    run(
+        &mut state,
+        Op::RemoveService(RemoveService {
+            service_id,
+            ..Default::default()
+        }),
+    )
+    .unwrap();
     file.remove(&mut state);
     let deploy = command(2000, file.op(&state, "bad"));
     state.apply(deploy).unwrap();
@@ -333,7 +343,10 @@ fn an_updated_value_is_retained_if_the_file_that_follows_it_never_passed_its_tri
     file.deploy(&mut state, "a draft");
     file.deploy(&mut state, "second");
     let service_id = "app".into();
-    let remove = crate::objects::RemoveService { service_id };
+    let remove = crate::objects::RemoveService {
+        service_id,
+        ..Default::default()
+    };
     run(&mut state, Op::RemoveService(remove)).unwrap();
     let now = time::OffsetDateTime::UNIX_EPOCH;
     for op in crate::plan::plan_versions(&state, &|_| None, now).ops {

@@ -179,7 +179,14 @@ mod tests {
         let spec = service_spec("other", &[], &[]);
         run(&mut state, create_service("svc2", spec)).unwrap();
         let service_id = "svc2".to_owned();
-        run(&mut state, Op::RemoveService(RemoveService { service_id })).unwrap();
+        run(
+            &mut state,
+            Op::RemoveService(RemoveService {
+                service_id,
+                ..Default::default()
+            }),
+        )
+        .unwrap();
         let activity = &state.activity;
         assert!(activity.by_service.keys().all(|id| id != "svc2"));
         assert!(activity.by_number.values().all(|id| id != "svc2"));

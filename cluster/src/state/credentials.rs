@@ -354,6 +354,7 @@ mod tests {
         assert_eq!(sent(&native, "t1"), None);
         let gone = Op::RemoveService(RemoveService {
             service_id: "svc1".into(),
+            ..Default::default()
         });
         run(&mut state, gone).unwrap();
         assert_eq!(sent(&state, "t1"), None);
@@ -385,6 +386,7 @@ mod tests {
         create_task(&mut state, "t2");
         let gone = Op::RemoveService(RemoveService {
             service_id: "svc1".into(),
+            ..Default::default()
         });
         run(&mut state, gone).unwrap();
         assert_eq!(state.registry_auth_count(), 0);

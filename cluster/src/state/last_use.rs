@@ -119,7 +119,10 @@ mod tests {
         );
         assert_eq!(state.unused_since(PayloadId::secret("s1")), None);
         let service_id = "svc1".to_owned();
-        let removed = Op::RemoveService(RemoveService { service_id });
+        let removed = Op::RemoveService(RemoveService {
+            service_id,
+            ..Default::default()
+        });
         state.apply(command(3000, removed)).unwrap();
         for object in [PayloadId::secret("s1"), PayloadId::config("c1")] {
             let last = state.last_use(object).unwrap();

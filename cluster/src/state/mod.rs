@@ -13,6 +13,7 @@ pub(crate) mod credentials;
 pub(crate) mod defaults;
 pub(crate) mod feature_level;
 pub(crate) mod format;
+pub(crate) mod former_services;
 pub(crate) mod history;
 pub(crate) mod identity;
 pub(crate) mod index;
@@ -51,6 +52,7 @@ use crate::{
         audit::Log,
         certificates::{Certificates, Record, removed_nodes::Bans, serial_of},
         credentials::Credentials,
+        former_services::FormerServices,
         identity::IdentityTables,
         index::{Groups, Names, Users},
         last_use::LastUses,
@@ -82,6 +84,7 @@ pub struct State {
     /// The secrets and configs that have a version history.
     pub(crate) versioned: BTreeSet<(Kind, String)>,
     pub(crate) services: BTreeMap<String, Arc<Service>>,
+    pub(crate) former_services: FormerServices,
     pub(crate) tasks: BTreeMap<String, Arc<Task>>,
     /// Networks by ID, including removed networks that still have tasks.
     pub(crate) networks: BTreeMap<String, Arc<Network>>,
@@ -130,6 +133,7 @@ impl State {
             lifetimes: LifetimeCache::default(),
             versioned: BTreeSet::new(),
             services: BTreeMap::new(),
+            former_services: FormerServices::default(),
             tasks: BTreeMap::new(),
             networks: BTreeMap::new(),
             outgoing_networks: NetworkTable::new(),

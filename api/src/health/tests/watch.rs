@@ -71,6 +71,7 @@ fn random_ops(world: &World, random: &mut Random, step: usize) -> Vec<Op> {
         match (random.below(16), service) {
             (0, Some(Service { id, .. })) => vec![Op::RemoveService(RemoveService {
                 service_id: id.clone(),
+                ..Default::default()
             })],
             (1, Some(service)) => {
                 let mut spec = service.spec().clone();

@@ -205,7 +205,14 @@ async fn a_node_gets_identities_only_for_the_tasks_that_it_runs() {
             .contains_key("web")
     );
 
-    propose(&manager, Op::RemoveService(RemoveService { service_id })).await;
+    propose(
+        &manager,
+        Op::RemoveService(RemoveService {
+            service_id,
+            ..Default::default()
+        }),
+    )
+    .await;
     let signed = sign(&node, vec![requests[2].clone()]).await.unwrap();
     assert!(signed[0].chain.is_empty() && !signed[0].refusal.is_empty());
     manager.shutdown(DEADLINE).await;

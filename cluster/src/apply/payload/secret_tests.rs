@@ -219,6 +219,7 @@ fn a_task_uses_it_until_it_ends_or_its_service_is_removed() {
     assert!(ended.secret_users != state.secret_users);
     let gone = Op::RemoveService(RemoveService {
         service_id: "svc1".into(),
+        ..Default::default()
     });
     assert_eq!(
         remove(&mut state, "s1").unwrap_err().to_string(),

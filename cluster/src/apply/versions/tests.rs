@@ -144,6 +144,7 @@ fn versions_are_sealed_and_in_snapshots() {
     for op in [
         Op::RemoveService(crate::objects::RemoveService {
             service_id: "svc1".into(),
+            ..Default::default()
         }),
         Op::RemoveSecret(crate::objects::RemoveSecret {
             secret_id: "s1".into(),

@@ -3,6 +3,7 @@
 //! Each new task gets a [`Home`] from its predecessor, because the task history may be too short to
 //! show it. The scheduler uses that record, and doesn't change it.
 
+pub(super) mod saved;
 pub(super) mod volumes;
 
 #[cfg(test)]

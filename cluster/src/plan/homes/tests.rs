@@ -1,17 +1,18 @@
 //! Tests that tasks stay with their volumes, and that a volume that stays behind is recorded.
 
-use std::{assert_matches, collections::BTreeMap};
+use std::{assert_matches, collections::BTreeMap, sync::Arc};
 
 use proptest::prelude::*;
 use time::Duration;
 
-use super::{LEFT_VOLUME_MEMORY, left_volumes, volumes::data_volumes};
+use super::{LEFT_VOLUME_MEMORY, left_volumes, saved::homes_at_removal, volumes::data_volumes};
 use crate::{
-    RELEASE_0_6_LEVEL,
+    PlainCipher, RELEASE_0_6_LEVEL, State,
     objects::{
-        Availability, Cluster, Driver, EndpointSpec, Mount, NodeObservation, NodeState,
-        ObserveNodes, PluginDescription, PortConfig, RemoveNode, ReportTasks, Resources,
-        ServiceSpec, Task, TaskReport, TaskState, TaskStatus, UpdateConfig, UpdateService,
+        Availability, Cluster, CreateService, Driver, EndpointSpec, Mount, NodeObservation,
+        NodeState, ObserveNodes, PluginDescription, PortConfig, RemoveNode, RemoveService,
+        ReportTasks, Resources, Service, ServiceSpec, Task, TaskReport, TaskState, TaskStatus,
+        UpdateConfig, UpdateService,
         command::Op,
         mount,
         nodes::{PLUGIN_ENGINE_LOST, PLUGIN_ENGINE_OFFLINE, PLUGIN_TYPE},
@@ -25,7 +26,7 @@ use crate::{
             World, container, engine, engine_node, global, replicated, replicated_job, task_spec,
         },
     },
-    version_of,
+    service_name, version_of,
 };
 
 const RESTART: Duration = Duration::seconds(6);
@@ -480,6 +481,81 @@ fn a_slot_returns_after_a_scale_down_and_an_update() {
     world.scale("db", 0);
     world.run();
     assert!(world.service("db").saved_homes.is_empty());
+}
+
+/// Removes `db` as the API does, and creates a service with the same name and another ID.
+fn recreate(world: &mut World, id: &str, spec: ServiceSpec) {
+    let old = world
+        .state
+        .services()
+        .find(|it| service_name(it) == "db")
+        .unwrap();
+    world.apply(Op::RemoveService(RemoveService {
+        service_id: old.id.clone(),
+        homes: homes_at_removal(&world.state, old, world.now),
+    }));
+    world.state = State::restore(world.state.snapshot(), Arc::new(PlainCipher)).unwrap();
+    let service = Some(Service {
+        id: id.to_owned(),
+        spec: Some(spec),
+        ..Service::default()
+    });
+    world.apply(Op::CreateService(Box::new(CreateService { service })));
+    world.settle();
+}
+
+#[test]
+fn a_recreated_service_returns_once_the_old_task_has_stopped() {
+    let mut world = on_busy_node(db());
+    recreate(&mut world, "db2", db());
+    assert_eq!(observed_state(&world.only("db2")), TaskState::Pending);
+    // The record outlasts a service that never starts, or that has no replicas.
+    recreate(&mut world, "db3", with_volume(replicated("db", 0)));
+    recreate(&mut world, "db", db());
+    world.run();
+    assert_eq!(place(&world), "n2");
+}
+
+#[test]
+fn a_recreated_service_reports_a_volume_that_it_cannot_reach() {
+    let mut world = on_busy_node(db());
+    recreate(&mut world, "db2", with_volume(replicated("db", 0)));
+    set_availability(&mut world, "n2", Availability::Drain);
+    recreate(&mut world, "db", db());
+    world.run();
+    assert_eq!(place(&world), "n1 pgdata@n2");
+}
+
+#[test]
+fn a_recreated_service_finds_the_volume_of_a_higher_slot() {
+    let mut world = on_busy_node(db());
+    world.scale("db", 2);
+    world.run_for(LONG);
+    world.report(&world.wanted("db")[0].id.clone(), TaskState::Failed);
+    world.scale("db", 1);
+    world.run_for(LONG);
+    let kept = world.only("db");
+    assert_eq!((kept.slot, &*kept.node_id), (2, "n1"));
+    world.add_node(engine_node("n0"));
+    recreate(&mut world, "db2", db());
+    world.run();
+    assert_eq!(world.only("db2").node_id, "n1");
+}
+
+#[test]
+fn a_recreated_service_with_other_volumes_or_an_old_manager_has_no_home() {
+    let mut other = db();
+    container(&mut other).mounts = vec![volume("other")];
+    for (spec, level) in [(other, RELEASE_0_6_LEVEL), (db(), RELEASE_0_6_LEVEL - 1)] {
+        let mut world = on_busy_node(db());
+        set_level(&mut world, level);
+        recreate(&mut world, "db2", spec);
+        assert_eq!(world.only("db2").home, None);
+        assert_eq!(
+            world.state.former_services.homes("db").is_some(),
+            level == RELEASE_0_6_LEVEL
+        );
+    }
 }
 
 #[test]

@@ -7,16 +7,16 @@ use crate::{
     observed_state,
     plan::{
         Place, build_task,
-        homes::next_home,
+        homes::{
+            next_home,
+            saved::{MAX_SAVED_SLOT, former_home},
+        },
         scheduler::{
             engine_options::{may_return, outdated_home, required_option, spec_digest},
             filter::EngineRequirements,
         },
     },
 };
-
-/// The highest slot whose home outlasts a scale-down. It limits the size of a service's record.
-const MAX_SAVED_SLOT: u64 = 100;
 
 /// Gives a new task its home.
 pub(super) fn inherit(view: &View<'_>, service: &Service, slot: &Slot<'_>, new: &mut Task) {
@@ -28,7 +28,7 @@ pub(super) fn inherit(view: &View<'_>, service: &Service, slot: &Slot<'_>, new: 
         Some(saved) => Some(saved.clone()),
         None => next_home(&slot.earlier, view.now),
     };
-    new.home = home.map(Box::new);
+    new.home = (home.or_else(|| former_home(view.state, service, new))).map(Box::new);
     if let Some(node) = outdated_home(view.state, service, new).filter(|_| new.node_id.is_empty()) {
         node.id.clone_into(&mut new.node_id);
     }

@@ -68,6 +68,8 @@ enum Choice {
 #[derive(Default)]
 struct Occupants<'a> {
     by_slot: HashMap<(&'a str, u64), Vec<&'a Task>>,
+    /// The tasks of removed services, by service name.
+    removed: HashMap<&'a str, Vec<&'a Task>>,
     is_one_stopping: bool,
 }
 
@@ -170,7 +172,8 @@ impl<'a> Returns<'a> {
         let occupants = self.occupants.entry(position);
         let occupants = occupants.or_insert_with(|| Occupants::from_node(state, &node.id));
         let old = occupants.by_slot.get(&(&*task.service_id, task.slot));
-        let old = old.map_or(&[][..], Vec::as_slice);
+        let removed = occupants.removed.get(&*task.service_annotations().name);
+        let old: Vec<&Task> = old.into_iter().chain(removed).flatten().copied().collect();
         // Two tasks must not write to one volume. A prepared task starts once the old one stops.
         let is_prepared = task.desired_state() < TaskState::Running;
         let stops_first = |old: &&Task| {
@@ -203,8 +206,18 @@ impl<'a> Occupants<'a> {
         for task in state.tasks_of_node(node_id) {
             if observed_state(task) >= TaskState::Assigned && !is_final(task) {
                 occupants.is_one_stopping |= !is_wanted(task);
-                let slot = occupants.by_slot.entry((&task.service_id, task.slot));
-                slot.or_default().push(task);
+                let tasks = if state.service(&task.service_id).is_some() {
+                    occupants
+                        .by_slot
+                        .entry((&task.service_id, task.slot))
+                        .or_default()
+                } else {
+                    occupants
+                        .removed
+                        .entry(&task.service_annotations().name)
+                        .or_default()
+                };
+                tasks.push(task);
             }
         }
         occupants

@@ -13,8 +13,8 @@ use waxseal_secrets::Kind;
 use crate::{
     PayloadId, Refusal,
     objects::{
-        Ban, Cluster, Config, LastUse, LimitedToken, Network, NetworkCursors, Node, Secret,
-        Service, StateSnapshot, Task,
+        Ban, Cluster, Config, FormerService, LastUse, LimitedToken, Network, NetworkCursors, Node,
+        Secret, Service, StateSnapshot, Task,
     },
     state::{
         State,
@@ -53,6 +53,7 @@ pub struct FrozenState {
     earlier_versions: EarlierVersions,
     last_uses: Vec<LastUse>,
     services: Vec<Arc<Service>>,
+    former_services: Vec<Arc<FormerService>>,
     tasks: Vec<Arc<Task>>,
     bans: Vec<Ban>,
     certificates: Vec<Arc<Record>>,
@@ -131,6 +132,9 @@ impl FrozenState {
             }))
             .chain(parts(&self.sources.orders, |p, order| {
                 p.certificate_orders.push(order.clone());
+            }))
+            .chain(parts(&self.former_services, |p, it| {
+                p.former_services.push(FormerService::clone(it));
             }));
         gather(objects)
     }
@@ -168,6 +172,11 @@ impl FrozenState {
         whole.secret_keys = self.sources.keys.as_deref().cloned();
         whole.retained_values = self.sources.opened(&*self.cipher).collect();
         whole.certificate_orders.clone_from(&self.sources.orders);
+        whole.former_services = self
+            .former_services
+            .iter()
+            .map(|it| (**it).clone())
+            .collect();
         whole
     }
 
@@ -227,6 +236,7 @@ impl State {
             earlier_versions: self.earlier_versions.clone(),
             last_uses: self.last_uses.values().cloned().collect(),
             services: self.services.values().cloned().collect(),
+            former_services: self.former_services.iter().cloned().collect(),
             tasks: self.tasks.values().cloned().collect(),
             bans: self.bans.iter().cloned().collect(),
             certificates: self.certificates.by_nodes().cloned().collect(),
@@ -337,6 +347,9 @@ impl Restorer {
         self.state.sources.take_from(piece, &*self.state.cipher);
         if let Some(log) = &piece.audit_log {
             self.state.audit = Some(Log::from_object(log).ok_or(malformed("audit log"))?);
+        }
+        for service in std::mem::take(&mut piece.former_services) {
+            self.state.former_services.insert(service);
         }
         for ban in std::mem::take(&mut piece.bans) {
             self.state.bans.insert(ban);

@@ -95,8 +95,9 @@ fn report(kind: Option<Kind>, label: &str, lost: BTreeSet<u32>, findings: &mut F
 fn effect(kind: Option<Kind>, field: u32) -> Option<Effect> {
     use Kind::{Cluster, Config, Network, Node, Secret, Service, Task};
     Some(match (kind, field) {
-        // The counters, the objects that are compared one by one, the bans, and the ACME orders.
-        (None, 1..=10 | 27 | 28 | 30 | 36 | 40) => Effect::None,
+        // The counters, the objects that are compared one by one, the bans, the ACME orders, and
+        // the homes of removed services.
+        (None, 1..=10 | 27 | 28 | 30 | 36 | 40 | 484) => Effect::None,
         (None, 25 | 26 | 29 | 31..=33 | 37..=39) => Effect::Checked,
         (None, 34) => Effect::Lost(
             "audit-lost",

@@ -172,6 +172,7 @@ fn operation(state: &State, step: usize, [action, pick, size]: [usize; 3]) -> Op
         3 => Op::RemoveNetwork(RemoveNetwork { network_id: target }),
         4 if services.len() > 1 => Op::RemoveService(RemoveService {
             service_id: old.id.clone(),
+            ..Default::default()
         }),
         _ => Op::UpdateService(UpdateService {
             service_id: old.id.clone(),

@@ -299,7 +299,13 @@ fn only_changes_by_operators_are_listed() {
         .services()
         .find(|service| service_name(service) == "job");
     let service_id = job.unwrap().id.clone();
-    swarm.apply(&mut state, Op::RemoveService(RemoveService { service_id }));
+    swarm.apply(
+        &mut state,
+        Op::RemoveService(RemoveService {
+            service_id,
+            ..Default::default()
+        }),
+    );
     let rollback = UpdateService {
         service_id: web(&state).id,
         rollback: true,

@@ -14,6 +14,7 @@ mod network_keys;
 mod services;
 mod task_list;
 mod versions;
+mod volumes;
 
 use std::time::Duration;
 

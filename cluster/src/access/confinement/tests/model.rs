@@ -149,6 +149,7 @@ fn op(step: &Step, state: &State, planned: &mut Vec<Op>) -> Option<Op> {
         Step::Rollback(name, is_automatic) => rollback(name, is_automatic),
         Step::RemoveService(id) => Op::RemoveService(RemoveService {
             service_id: id.into(),
+            ..Default::default()
         }),
         // Real IDs are never reused, so wait until no task refers to the removed object.
         Step::CreateObject(object) if is_referenced(state, object) || !planned.is_empty() => None?,

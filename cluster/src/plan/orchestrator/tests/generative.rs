@@ -305,7 +305,10 @@ fn service_event(world: &mut World, event: &Event) {
             }));
         }
         Event::Remove(_) if exists => {
-            world.apply(Op::RemoveService(RemoveService { service_id: id }));
+            world.apply(Op::RemoveService(RemoveService {
+                service_id: id,
+                ..Default::default()
+            }));
         }
         _ => {}
     }

@@ -314,6 +314,7 @@ fn tasks_of_a_removed_node_move_and_their_records_are_removed() {
 fn remove(world: &mut World, service: &str) {
     world.apply(Op::RemoveService(RemoveService {
         service_id: service.to_owned(),
+        ..Default::default()
     }));
 }
 
