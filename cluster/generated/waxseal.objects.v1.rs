@@ -444,6 +444,9 @@ pub struct Node {
     /// Empty for a stock Docker Engine, for a daemon before 0.6.0, and below feature level 19.
     #[prost(message, repeated, tag = "485")]
     pub routes: ::prost::alloc::vec::Vec<HostRoute>,
+    /// Since when the description has said that the engine is offline. Absent below feature level 19.
+    #[prost(message, optional, tag = "486")]
+    pub engine_offline_since: ::core::option::Option<::prost_types::Timestamp>,
 }
 /// The IPv4 networks that a node's host is connected to or has a route to, in ascending order.
 #[derive(Clone, PartialEq, ::prost::Message)]

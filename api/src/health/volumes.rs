@@ -53,6 +53,10 @@ pub(super) fn left_behind(inputs: &Inputs, state: &State, service: &Service) -> 
         );
         found = found.fix(fix);
     }
+    if old.is_none() {
+        found.explanation += "; that node was removed, so if its host has a new node ID, as after a \
+                              restore, the volume may already be in use";
+    }
     if inputs.now - *at >= WARNING_TIME {
         found = found.severity(Severity::Notice);
     }

@@ -44,7 +44,10 @@ pub(crate) async fn watch(context: Arc<GateContext>, clock: Arc<dyn Clock>) {
         } else {
             0
         };
-        context.set_limitation(PLUGIN_ENGINE_OFFLINE, closed_checks >= CLOSED_CHECKS);
+        // After a reboot, the engine stays offline until it opens its first session.
+        if context.session.lock().is_some() {
+            context.set_limitation(PLUGIN_ENGINE_OFFLINE, closed_checks >= CLOSED_CHECKS);
+        }
         let now = Instant::now();
         if now - mem::replace(&mut checked, now) > PAUSE_THRESHOLD {
             // Heartbeats were missed during the pause, so let the engine reconnect as after a

@@ -214,6 +214,7 @@ fn merge_engine(host: &Node, engine: &Node, is_full: bool) -> Node {
         released_at: _,
         advertised: _,
         routes: _,
+        engine_offline_since: _,
         // The engine is a worker, so only the daemon can have these.
         role: _,
         ever_manager: _,

@@ -8,7 +8,10 @@ use crate::{
     objects::{
         Ban, CertificateInUse, CreateNode, Node, NodeObservation, NodeRole, NodeState, NodeStatus,
         ObserveNodes, RemoveNode, Task, TaskState, TaskStatus, UpdateNode,
-        nodes::{desired_role, has_quorum, is_manager, is_reachable, node_state},
+        nodes::{
+            PLUGIN_ENGINE_OFFLINE, desired_role, has_limitation, has_quorum, is_manager,
+            is_reachable, node_state,
+        },
         references,
         timestamps::later,
     },
@@ -290,6 +293,10 @@ fn observe(node: &Node, observation: NodeObservation, stamp: &Stamp, level: u32)
         // Later ones never release them, because the node's engine may only be temporarily offline.
         if node.description.is_none() && !runs_containers(&new) {
             new.addresses.clear();
+        }
+        if level >= RELEASE_0_6_LEVEL {
+            let since = node.engine_offline_since.unwrap_or(stamp.time);
+            new.engine_offline_since = has_limitation(&new, PLUGIN_ENGINE_OFFLINE).then_some(since);
         }
     }
     if observation.status.is_some() {

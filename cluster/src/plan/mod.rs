@@ -80,7 +80,7 @@ pub use scheduler::{
     engine_options::{EngineOption, ignored_options, required_option},
     filter::breaks_native_policy,
     obstacle::{Obstacle, obstacle_on_available_nodes, service_obstacle},
-    returns::REBOOT_TIMEOUT,
+    returns::ENGINE_TIMEOUT,
     schedule, schedule_due, unplaceable,
 };
 pub use shortfall::{

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use waxseal_cluster::{
     State, abridged,
     objects::{Node, Service, Task, mount, service_spec::Mode},
-    plan::{Obstacle, REBOOT_TIMEOUT, parse_constraints},
+    plan::{ENGINE_TIMEOUT, Obstacle, parse_constraints},
     service_name, shell_word,
 };
 
@@ -50,14 +50,15 @@ pub(super) fn explain(
                 format!("bring {label} back"),
             )
         }
-        Obstacle::Rebooting(node) => {
+        Obstacle::AwaitedHome(node) => {
             let (label, id) = (state.node_label(node), &node.id);
             (
-                format!("node {label} has its volume, and was shut down"),
+                format!("node {label} has its volume, and the Docker Engine there has stopped"),
                 format!(
-                    "start {label}; the task waits for {} minutes, and then moves to another \
-                     node; to move it now, run waxseal node update --availability drain {id}",
-                    REBOOT_TIMEOUT.whole_minutes()
+                    "start {label} or its engine within {} minutes, or the task moves to another \
+                     node; to move it now, run waxseal node update --availability drain {id}, and \
+                     activate that node again once it's back",
+                    ENGINE_TIMEOUT.whole_minutes()
                 ),
             )
         }

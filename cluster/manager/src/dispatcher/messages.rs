@@ -259,6 +259,7 @@ fn session_message(
             checked_position: None,
             released_at: 0,
             routes: Vec::new(),
+            engine_offline_since: None,
             ..Node::clone(stored)
         };
         let rules = issuer_rules(cluster);

@@ -364,7 +364,7 @@ fn describe(world: &mut World, is_offline: bool) {
 
 #[test]
 fn a_replacement_waits_for_a_node_that_was_shut_down() {
-    for (seconds, expected) in [(20, "n2"), (280, "n2"), (310, "n1 pgdata@n2")] {
+    for (seconds, expected) in [(20, "n2"), (190, "n2"), (310, "n1 pgdata@n2")] {
         let mut world = on_busy_node(db());
         describe(&mut world, true);
         world.set_node_state("n2", NodeState::Down);
@@ -372,20 +372,52 @@ fn a_replacement_waits_for_a_node_that_was_shut_down() {
         let cause = shortfall(&world.state, world.service("db"), world.now).map(|it| it.cause);
         assert_matches!(
             cause,
-            Some(ShortfallCause::Unscheduled(_, Obstacle::Rebooting(_)))
+            Some(ShortfallCause::Unscheduled(_, Obstacle::AwaitedHome(_)))
         );
         assert_eq!(world.only("db").status().err, "");
         world.run_for(Duration::seconds(seconds));
         // The daemon returns first. The old task is reported only once the engine is back.
         world.set_node_state("n2", NodeState::Ready);
         world.settle();
-        world.pass(Duration::seconds(25));
+        world.pass(Duration::seconds(100));
         world.settle();
         describe(&mut world, false);
         world.settle();
         world.run();
         assert_eq!(place(&world), expected, "{seconds}");
     }
+}
+
+#[test]
+fn later_tasks_do_not_wait_again_for_a_node_that_stays_off() {
+    let mut world = on_busy_node(db());
+    describe(&mut world, true);
+    world.set_node_state("n2", NodeState::Down);
+    for _ in 0..6 {
+        force(&mut world, "db");
+        world.run_for(Duration::seconds(45));
+    }
+    assert_eq!(place(&world), "n1 pgdata@n2");
+    crash(&mut world, "db");
+    assert_eq!(place(&world), "n1 pgdata@n2");
+}
+
+#[test]
+fn a_task_that_cannot_move_is_not_said_to_move_later() {
+    let mut spec = db();
+    task_spec(&mut spec)
+        .placement
+        .get_or_insert_default()
+        .constraints = vec!["node.id==n2".to_owned()];
+    let mut world = on_busy_node(spec);
+    describe(&mut world, true);
+    world.set_node_state("n2", NodeState::Down);
+    world.run();
+    let cause = shortfall(&world.state, world.service("db"), world.now).map(|it| it.cause);
+    assert_matches!(
+        cause,
+        Some(ShortfallCause::Unscheduled(_, Obstacle::Down(_)))
+    );
 }
 
 #[test]
@@ -402,8 +434,8 @@ fn a_drain_ends_the_wait_for_a_node_that_was_shut_down() {
 }
 
 #[test]
-fn a_replacement_waits_briefly_for_an_engine_that_restarts() {
-    for (seconds, expected) in [(20, "n2"), (40, "n1 pgdata@n2")] {
+fn a_replacement_waits_for_an_engine_that_restarts() {
+    for (seconds, expected) in [(20, "n2"), (280, "n2"), (310, "n1 pgdata@n2")] {
         let mut world = on_busy_node(db());
         describe(&mut world, true);
         crash(&mut world, "db");

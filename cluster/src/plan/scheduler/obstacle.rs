@@ -50,8 +50,9 @@ pub enum Obstacle<'a> {
     EngineOffline(&'a Node),
     /// This node could run the task if it weren't down.
     Down(&'a Node),
-    /// This node has the task's volume, and was shut down. The task waits for it for a while.
-    Rebooting(&'a Node),
+    /// This node has the task's volume, and its engine stopped recently. The task could run on
+    /// another node, but waits for a while.
+    AwaitedHome(&'a Node),
     /// This node could run the task if it weren't drained.
     Drained(&'a Node),
     /// This node could run the task if it weren't paused.
@@ -95,7 +96,7 @@ impl<'a> Obstacle<'a> {
             Obstacle::Drained(_)
             | Obstacle::Paused(_)
             | Obstacle::EngineOffline(_)
-            | Obstacle::Rebooting(_)
+            | Obstacle::AwaitedHome(_)
             | Obstacle::Down(_) => 4,
             Obstacle::Predecessor => 5,
             Obstacle::Queued => 6,

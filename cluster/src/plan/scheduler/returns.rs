@@ -15,7 +15,7 @@ use crate::{
     State, is_final,
     objects::{
         Availability, Node, NodeState, Task, TaskState,
-        nodes::{PLUGIN_ENGINE_OFFLINE, has_availability, has_limitation, is_member, node_state},
+        nodes::{has_availability, is_member, node_state},
         tasks::{is_waiting, is_wanted},
     },
     observed_state,
@@ -25,34 +25,32 @@ use crate::{
     },
 };
 
-/// How long a task waits for its node's engine to restart, or for other slots' tasks to stop there.
+/// How long a task waits for other tasks to stop on its node.
 const HOME_TIMEOUT: Duration = Duration::seconds(30);
-/// How long a task waits for a node that was shut down. A physical server can take minutes to boot.
-pub const REBOOT_TIMEOUT: Duration = Duration::minutes(5);
+/// How long tasks wait for a node whose engine has stopped. A server can take minutes to reboot.
+pub const ENGINE_TIMEOUT: Duration = Duration::minutes(5);
 
 /// The status message of a task that waits.
 const WAITING: &str = "waiting for the node that has the task's volume";
 
-/// Returns the node that has a waiting task's data, if that node was shut down and may still return.
-pub(in crate::plan) fn rebooting_home<'a>(
+/// Returns the node that has a waiting task's data, if the task is waiting for that node's engine.
+pub(in crate::plan) fn awaited_home<'a>(
     state: &'a State,
     task: &Task,
     now: OffsetDateTime,
 ) -> Option<&'a Node> {
-    let id = preferred_nodes(task)
-        .next()
-        .filter(|_| task.node_id.is_empty() && is_waiting(task))?;
-    let node = state.node(id)?;
-    (has_availability(node, Availability::Active) && is_rebooting(node, task, now))
+    let id = preferred_nodes(task).next();
+    let node = state.node(id.filter(|_| task.node_id.is_empty() && is_waiting(task))?)?;
+    (has_availability(node, Availability::Active) && may_be_restarting(node, now))
         .then_some(&**node)
 }
 
-/// An orderly shutdown stops the engine first, and the daemon reports that before it exits. A host
-/// that crashes or loses its network reports nothing, so its tasks don't wait.
-fn is_rebooting(node: &Node, task: &Task, now: OffsetDateTime) -> bool {
-    node_state(node) != NodeState::Ready
-        && has_limitation(node, PLUGIN_ENGINE_OFFLINE)
-        && now - created_at(task) < REBOOT_TIMEOUT
+/// Returns true if a node's engine stopped recently. This includes a reboot, because the daemon
+/// reports the stopped engine before it exits. A host that crashes or loses its network reports
+/// nothing, so its tasks don't wait.
+fn may_be_restarting(node: &Node, now: OffsetDateTime) -> bool {
+    opt_date_time(node.engine_offline_since.as_ref())
+        .is_some_and(|since| now - since < ENGINE_TIMEOUT)
 }
 
 /// Whether a task returns to, waits for, or leaves a node that has its data.
@@ -158,15 +156,15 @@ impl<'a> Returns<'a> {
         if !is_available || !needs.allows(node) || load.is_avoided(&task.service_id) {
             return Choice::Leave;
         }
-        if is_rebooting(node, task, now) {
+        if may_be_restarting(node, now) {
             return Choice::Wait;
         }
         if node_state(node) == NodeState::Down {
             return Choice::Leave;
         }
-        // A node that has just returned needs time to start its engine and to report its old tasks.
+        // A node that has just returned needs time to report that its old tasks have stopped.
         let changed_at = opt_date_time(node.meta().updated_at.as_ref());
-        let is_starting = now - created_at(task) < REBOOT_TIMEOUT + HOME_TIMEOUT
+        let is_starting = now - created_at(task) < ENGINE_TIMEOUT + HOME_TIMEOUT
             && changed_at.is_some_and(|at| now - at < HOME_TIMEOUT);
         let is_new = is_starting || now - created_at(task) < HOME_TIMEOUT;
         let occupants = self.occupants.entry(position);
@@ -194,7 +192,6 @@ impl<'a> Returns<'a> {
             Some(
                 Unfit::Resources | Unfit::HostPort | Unfit::MaxReplicas | Unfit::FormerNetwork,
             ) if !old.is_empty() || is_new && occupants.is_one_stopping => Choice::Wait,
-            Some(Unfit::EngineOffline) if is_new => Choice::Wait,
             Some(_) => Choice::Leave,
         }
     }

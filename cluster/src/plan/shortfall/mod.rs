@@ -17,7 +17,7 @@ use super::{
     },
     scheduler::{
         obstacle::{Obstacle, lacks_node, obstacle},
-        returns::rebooting_home,
+        returns::awaited_home,
     },
     task::{created_at, exited_on_its_own, status_time, stop_grace_period},
     times::{clamped_duration, opt_date_time},
@@ -309,11 +309,12 @@ fn slot_cause<'a>(
     let start_period = start_period.map_or(Duration::ZERO, clamped_duration);
     let waits = (start_period.saturating_add(declared_check_time(newest)))
         .saturating_add(stop_grace_period(newest));
-    if let Some(node) = rebooting_home(state, newest, now) {
-        return Some(ShortfallCause::Unscheduled(
-            newest,
-            Obstacle::Rebooting(node),
-        ));
+    if let Some(node) = awaited_home(state, newest, now) {
+        let obstacle = match obstacles.find(state, newest) {
+            Obstacle::Transition => Obstacle::AwaitedHome(node),
+            other => other,
+        };
+        return Some(ShortfallCause::Unscheduled(newest, obstacle));
     }
     match lacks_node(newest).then(|| obstacles.find(state, newest)) {
         Some(Obstacle::Queued)

@@ -149,7 +149,7 @@ fn effect(kind: Option<Kind>, field: u32) -> Option<Effect> {
         (Some(Node), 6 | 100..=102 | 110..=112 | 130 | 140 | 143 | 144 | 150 | 170 | 171) => {
             Effect::None
         }
-        (Some(Node), 190 | 200 | 230 | 231 | 350 | 351 | 360 | 485)
+        (Some(Node), 190 | 200 | 230 | 231 | 350 | 351 | 360 | 485 | 486)
         | (Some(Cluster), 350 | 370 | 441 | 442) => Effect::None,
         (Some(Node), 113 | 142 | 180 | 181 | 195 | 320) => Effect::Checked,
         (Some(Node), 141) => Effect::Lost(
