@@ -49,6 +49,13 @@ struct WaitingSlot<'a> {
 
 /// Returns the service's slots that are waiting for a restart. Jobs have none.
 fn waiting_slots<'a>(state: &'a State, service: &Service) -> Vec<WaitingSlot<'a>> {
+    // Grouping the tasks costs much more than this check.
+    if !state
+        .tasks_of_service(&service.id)
+        .any(|task| is_final(task))
+    {
+        return Vec::new();
+    }
     let is_global = matches!(service.spec().mode, Some(Mode::Global(_)));
     let tasks = state.tasks_of_service(&service.id);
     let tasks = tasks.map(|task| &**task).filter(|_| !is_job(service));
