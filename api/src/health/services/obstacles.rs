@@ -55,9 +55,9 @@ pub(super) fn explain(
             (
                 format!("node {label} has its volume, and the Docker Engine there has stopped"),
                 format!(
-                    "start {label} or its engine within {} minutes, or the task moves to another \
-                     node; to move it now, run waxseal node update --availability drain {id}, and \
-                     activate that node again once it's back",
+                    "start {label} or its engine, because the task moves to another node once the \
+                     engine has been offline for {} minutes; to move it now, run waxseal node \
+                     update --availability drain {id}, and activate the node again once it's back",
                     ENGINE_TIMEOUT.whole_minutes()
                 ),
             )
