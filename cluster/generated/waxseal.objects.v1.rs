@@ -444,7 +444,7 @@ pub struct Node {
     /// Empty for a stock Docker Engine, for a daemon before 0.6.0, and below feature level 19.
     #[prost(message, repeated, tag = "485")]
     pub routes: ::prost::alloc::vec::Vec<HostRoute>,
-    /// Since when the description has said that the engine is offline. Absent below feature level 19.
+    /// When the description began reporting the engine as offline. Absent below feature level 19.
     #[prost(message, optional, tag = "486")]
     pub engine_offline_since: ::core::option::Option<::prost_types::Timestamp>,
 }
@@ -2635,7 +2635,7 @@ pub struct Home {
 pub struct FormerService {
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
-    /// By slot. A new service with the same name starts with these homes.
+    /// Keyed by slot. A new service with the same name starts with these homes.
     #[prost(btree_map = "uint64, message", tag = "2")]
     pub homes: ::prost::alloc::collections::BTreeMap<u64, Home>,
 }

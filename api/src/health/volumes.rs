@@ -54,8 +54,8 @@ pub(super) fn left_behind(inputs: &Inputs, state: &State, service: &Service) -> 
         found = found.fix(fix);
     }
     if old.is_none() {
-        found.explanation += "; that node was removed, so if its host has a new node ID, as after a \
-                              restore, the volume may already be in use";
+        found.explanation += "; that node was removed; if its host rejoined with a new node ID, \
+                              such as after a restore, the task may be using the original volume";
     }
     if inputs.now - *at >= WARNING_TIME {
         found = found.severity(Severity::Notice);

@@ -28,7 +28,8 @@ use crate::{
     },
 };
 
-/// How long a shutdown waits to report a stopped engine, which the gate notices within 3 seconds.
+/// How long a shutdown waits to report a stopped engine. The gate detects a stopped engine within 3
+/// seconds.
 const LAST_REPORT_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// An error from starting an agent.
@@ -159,8 +160,9 @@ impl Agent {
         abort_and_wait(self.worker).await;
     }
 
-    /// If the engine has just stopped, waits until the managers know. That tells them that the host
-    /// is shutting down, so tasks with local volumes wait for it.
+    /// If the engine has just stopped, waits until that is reported to the managers. The report
+    /// tells them that the host is shutting down, so tasks with local volumes wait for the host to
+    /// return.
     async fn report_stopped_engine(&self) {
         let gate = self.context.containers.gate.as_ref();
         if gate.is_some_and(|gate| gate.has_disconnected()) {

@@ -101,7 +101,7 @@ pub(crate) struct AgentContext {
     pub(crate) renewal_requests: RenewalRequests,
     /// The number of renewals so far. When it changes, the session restarts.
     pub(crate) renewals: watch::Sender<u64>,
-    /// True if the last description that a manager accepted says that the engine is offline.
+    /// True if the engine is marked as offline in the last description that a manager accepted.
     pub(crate) reported_offline: watch::Sender<bool>,
     /// The latest certificate request, used to recognize the responses that belong to it.
     newest_csr: Mutex<Option<String>>,

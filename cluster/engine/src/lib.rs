@@ -194,7 +194,8 @@ impl Gate {
         self.context.status.subscribe()
     }
 
-    /// Returns true if the engine has disconnected. Its status shows that a few seconds later.
+    /// Returns true if the engine has disconnected. The engine's status changes a few seconds
+    /// later.
     pub fn has_disconnected(&self) -> bool {
         presence::is_closed(&self.context)
     }

@@ -74,8 +74,8 @@ pub(super) fn running_since(task: &Task) -> Option<OffsetDateTime> {
     opt_date_time(task.running_since.as_ref())
 }
 
-/// Returns when a task started running, or else when it was created. Tasks don't always run in the
-/// order of their creation.
+/// Returns when a task started running, or when it was created if it hasn't run. Tasks don't always
+/// run in the order in which they were created.
 pub(super) fn active_since(task: &Task) -> OffsetDateTime {
     running_since(task).unwrap_or_else(|| created_at(task))
 }

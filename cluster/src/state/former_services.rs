@@ -9,14 +9,14 @@ use prost::Message;
 
 use crate::objects::{FormerService, Home};
 
-/// Limits the total size of the records. That is enough for about 10,000 services with one replica.
+/// Maximum total size of the records. This is enough for about 10,000 single-replica services.
 const MAX_BYTES: usize = 1024 * 1024;
 
 /// The most recently removed services that had local volumes.
 #[derive(Clone, Default)]
 pub(crate) struct FormerServices {
     by_age: BTreeMap<u64, Arc<FormerService>>,
-    /// Keys of `by_age`.
+    /// Maps each service name to its key in `by_age`.
     by_name: HashMap<String, u64>,
     bytes: usize,
 }
@@ -32,7 +32,8 @@ impl FormerServices {
         self.by_age.values()
     }
 
-    /// Replaces the record with the same name, and forgets the oldest records if there is no space.
+    /// Adds a record, replacing any record with the same name. Drops the oldest records if the
+    /// total size exceeds the limit.
     pub(crate) fn insert(&mut self, service: FormerService) {
         self.remove(&service.name);
         if service.homes.is_empty() {

@@ -53,9 +53,9 @@ pub(super) fn explain(
         Obstacle::AwaitedHome(node) => {
             let (label, id) = (state.node_label(node), &node.id);
             (
-                format!("node {label} has its volume, and the Docker Engine there has stopped"),
+                format!("node {label} has the task's volume, but its Docker Engine has stopped"),
                 format!(
-                    "start {label} or its engine, because the task moves to another node once the \
+                    "start {label} or its engine; otherwise, the task moves to another node once the \
                      engine has been offline for {} minutes; to move it now, run waxseal node \
                      update --availability drain {id}, and activate the node again once it's back",
                     ENGINE_TIMEOUT.whole_minutes()

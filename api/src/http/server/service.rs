@@ -88,7 +88,8 @@ impl EngineService {
                 } else {
                     error.into_response()
                 };
-                // Without a version, some clients negotiate the oldest one and keep using it.
+                // Without these headers, some clients fall back to the oldest API version and keep
+                // using it.
                 let newest = self.backend.swarm.versions.get().announced.newest;
                 add_version_headers(response.headers_mut(), newest);
                 Either::Right(std::future::ready(response))

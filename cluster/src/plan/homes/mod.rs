@@ -102,7 +102,7 @@ pub(super) fn preferred_nodes(task: &Task) -> impl Iterator<Item = &str> {
     with_data.map(|site| site.node_id.as_str())
 }
 
-/// Returns the ID of the best node that has one of the volumes that a task still mounts.
+/// Returns the ID of the most preferred node that has a volume that the task still mounts.
 pub(super) fn node_with_mounted_data(task: &Task) -> Option<&str> {
     let is_mounted =
         |source: &String| volumes::writable_volumes(task.spec()).any(|it| it == source);
@@ -123,8 +123,8 @@ fn home_after(task: &Task, now: OffsetDateTime) -> Option<Home> {
     is_needed.then_some(home)
 }
 
-/// Returns true if a constraint sent a task back to a volume that it had left. That node immediately
-/// becomes the task's home. The volume on the other node isn't reported.
+/// Returns true if a constraint moved a task back to a node where it had left a volume. That node
+/// immediately becomes the task's home. The volume on the other node isn't reported as left behind.
 fn is_sent_back(home: &Home, task: &Task) -> bool {
     home.left.iter().any(|left| left.node_id == task.node_id)
         && requires_node(&task.spec().placement().constraints, &task.node_id)

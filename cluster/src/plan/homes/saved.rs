@@ -36,8 +36,8 @@ pub fn homes_at_removal(
             slots.entry(task.slot).or_default().push(task);
         }
     }
-    // A scale-down can leave gaps, but a new service numbers its slots from 1. A template may have
-    // put the old number into a volume's name.
+    // A scale-down can leave gaps, but a new service numbers its slots from 1. Renumber the slots,
+    // unless a template may have put the old slot number into a volume's name.
     let is_renumbered = is_replicated
         && !writable_volumes(service.spec().task()).any(|source| has_actions(source.as_bytes()));
     for (position, (slot, mut tasks)) in (1..).zip(slots) {
@@ -51,8 +51,8 @@ pub fn homes_at_removal(
     homes
 }
 
-/// Returns the home that a removed service with the same name left for a new task, if the task
-/// mounts one of its volumes.
+/// Returns the home that was saved when a service with the same name was removed. The new task must
+/// mount one of that home's volumes.
 pub(in crate::plan) fn former_home(state: &State, service: &Service, new: &Task) -> Option<Home> {
     let home = state
         .former_services

@@ -541,7 +541,7 @@ fn a_recreated_service_returns_once_the_old_task_has_stopped() {
     let mut world = on_busy_node(db());
     recreate(&mut world, "db2", db());
     assert_eq!(observed_state(&world.only("db2")), TaskState::Pending);
-    // The record outlasts a service that never starts, or that has no replicas.
+    // The record is kept even if the new service never starts or has no replicas.
     recreate(&mut world, "db3", with_volume(replicated("db", 0)));
     recreate(&mut world, "db", db());
     world.run();

@@ -28,13 +28,13 @@ pub(super) fn previous_task<'a>(
     let has_reached_node = |task: &&Task| observed_state(task) >= TaskState::Assigned;
     let assigned = slot.tasks.iter().copied().filter(has_reached_node);
     let last = assigned.max_by_key(|task| active_since(task))?;
-    // With the same digest, `new` may return to the node, so it doesn't need a fallback.
+    // With the same digest, `new` can run on the same node, so it doesn't need a fallback.
     let is_held =
         spec_digest(last.spec()) != spec_digest(new.spec()) && lacks_engine(view, service, new);
     is_held.then_some(last)
 }
 
-/// Replaces the `previous` task with the same spec, as its restart policy allows.
+/// Replaces `previous` with a task that has the same spec, if the restart policy allows it.
 pub(super) fn restart(
     view: &View<'_>,
     service: &Service,

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use super::{addresses::Addresses, load::Fleet};
 use crate::{State, objects::Task, plan::orchestrator::restarting_tasks};
 
-/// Returns these services' exited tasks whose place on a node is held for their replacements.
+/// Returns the exited tasks in these services that hold a place on a node for their replacements.
 pub(super) fn holders<'a>(state: &'a State, services: &BTreeSet<&str>) -> Vec<&'a Task> {
     let services = services.iter().filter_map(|id| state.service(id));
     let competing = services.filter(|service| {
@@ -32,7 +32,7 @@ pub(super) fn hold_resources<'a>(
     }
 }
 
-/// Holds addresses in the networks that the waiting tasks in `groups` could fill.
+/// Holds addresses in the networks that the waiting tasks in `groups` could exhaust.
 pub(super) fn hold_addresses<'a>(
     state: &'a State,
     groups: &[Vec<&'a Task>],

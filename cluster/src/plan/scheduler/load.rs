@@ -128,7 +128,8 @@ impl<'a> Load<'a> {
             return;
         }
         let weight = if was_interrupted(task) {
-            // One engine restart interrupts all of a node's replicas, so only one slot is counted.
+            // One engine restart interrupts all of a node's replicas, so count only the slot with
+            // the most interruptions.
             let slots = self.interruptions.entry(&task.service_id).or_default();
             let count = slots.by_slot.entry(task.slot).or_default();
             *count += 1;

@@ -50,8 +50,8 @@ pub enum Obstacle<'a> {
     EngineOffline(&'a Node),
     /// This node could run the task if it weren't down.
     Down(&'a Node),
-    /// This node has the task's volume, and its engine stopped recently. The task could run on
-    /// another node, but waits for a while.
+    /// This node has the task's volume, and the node's engine stopped recently. The task could run
+    /// on another node, but waits a limited time for the engine to return.
     AwaitedHome(&'a Node),
     /// This node could run the task if it weren't drained.
     Drained(&'a Node),

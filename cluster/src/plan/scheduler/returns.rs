@@ -30,7 +30,7 @@ const HOME_TIMEOUT: Duration = Duration::seconds(30);
 /// How long tasks wait for a node whose engine has stopped. A server can take minutes to reboot.
 pub const ENGINE_TIMEOUT: Duration = Duration::minutes(5);
 
-/// The status message of a task that waits.
+/// The status message of a task that is waiting for the node that has its volume.
 const WAITING: &str = "waiting for the node that has the task's volume";
 
 /// Returns the node that has a waiting task's data, if the task is waiting for that node's engine.

@@ -5,7 +5,7 @@ use waxseal_tests::{Cli, EngineSwarm, eventually, node_id, scenario};
 
 use super::{SOON, WAIT, create, say};
 
-/// Counts its starts in a volume.
+/// A command that uses a volume to count how many times it has started.
 const DATABASE: [&str; 4] = [
     "bb:1",
     "sh",
@@ -48,7 +48,7 @@ fn a_task_keeps_its_volume_through_a_removal_and_a_reboot() -> Result<()> {
             )?;
             ensure!(state == "down", "{state}");
             let findings = swarm.managers.nodes[0].cli.run(&["doctor"])?.out();
-            ensure!(findings.contains("has its volume"), "{findings}");
+            ensure!(findings.contains("has the task's volume"), "{findings}");
             Ok(())
         })?;
         swarm.managers.nodes[1].up()?;

@@ -78,8 +78,8 @@ fn two_managers_elect_a_leader_even_if_the_longer_log_was_deleted() -> Result<()
         let mut group = Managers::start(2, &[])?;
         let (damaged, behind) = (group.leader(0)?, group.followers()?[0]);
         next_write(&group.nodes[damaged].engine, "precious", SOON)?;
-        // Let the join's last writes finish. An uncommitted write would keep the next one out of
-        // the log.
+        // Let the join's last writes finish. An uncommitted write would prevent the next write from
+        // reaching the log.
         sleep(Duration::from_secs(2));
         group.nodes[behind].kill();
         // This entry reaches only the leader's log.
