@@ -13,7 +13,7 @@ use super::{
     cluster::{Cluster, Member, Membership, Vote},
     keys::Expected,
     say,
-    settle::TIMEOUT,
+    settle::{TIMEOUT, approve_rejoins},
 };
 use crate::{Space, elapsed};
 
@@ -78,10 +78,23 @@ impl Cluster {
             if cluster.healthy().any(is_slow) {
                 cluster.write_marker()?;
             }
+            cluster.discard_reported_values()?;
             cluster.check_health(is_on_probation)
         })?;
         let timeout = TIMEOUT.max(elapsed() * 2);
         self.poll(timeout, |cluster| cluster.check_health(|_| false))
+    }
+
+    /// Follows the fix for values that a recovery has lost. That finding lasts until someone acts.
+    fn discard_reported_values(&self) -> Result<()> {
+        let Some(leader) = self.leader().filter(|_| self.has_recovered) else {
+            return Ok(());
+        };
+        let findings = diagnose(leader)?.findings;
+        if findings.iter().any(|it| it.code == Code::TaskHasNewerData) {
+            approve_rejoins(leader, self.has_recovered)?;
+        }
+        Ok(())
     }
 
     fn check_health(&self, is_ignored: impl Fn(&Finding) -> bool) -> Result<()> {

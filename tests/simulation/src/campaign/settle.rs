@@ -255,7 +255,7 @@ impl Member {
 
 /// Admits the nodes that were offline for longer than the return window, or whose values or
 /// certificate records a recovery lost.
-fn approve_rejoins(leader: &Member, has_recovered: bool) -> Result<()> {
+pub(super) fn approve_rejoins(leader: &Member, has_recovered: bool) -> Result<()> {
     let returns: Returns = leader.read("/waxseal/v1/returns")?;
     for node in returns.nodes {
         let name = &node.hostname;
