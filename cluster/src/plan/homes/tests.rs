@@ -549,6 +549,26 @@ fn a_recreated_service_returns_once_the_old_task_has_stopped() {
 }
 
 #[test]
+fn a_recreated_global_service_waits_until_the_old_task_has_stopped() {
+    for does_stop in [true, false] {
+        let mut world = World::new();
+        world.add_node(engine_node("n2"));
+        world.add_service(with_volume(global("db")));
+        world.run();
+        let old = world.only("db").id;
+        recreate(&mut world, "db2", with_volume(global("db")));
+        assert_eq!(observed_state(&world.only("db2")), TaskState::Pending);
+        if does_stop {
+            world.report(&old, TaskState::Shutdown);
+        } else {
+            world.pass(Duration::minutes(2));
+        }
+        world.settle();
+        assert_eq!(observed_state(&world.only("db2")), TaskState::Assigned);
+    }
+}
+
+#[test]
 fn a_recreated_service_reports_a_volume_that_it_cannot_reach() {
     let mut world = on_busy_node(db());
     recreate(&mut world, "db2", with_volume(replicated("db", 0)));

@@ -32,7 +32,7 @@ use super::{
     build_task,
     changes::{Changes, join_turns},
     check_outgoing_task,
-    homes::{next_home, preferred_nodes},
+    homes::{next_home, preferred_nodes, volumes::data_volumes},
     task::{Place, created_at},
 };
 use crate::{
@@ -97,11 +97,11 @@ fn place_groups<'a>(
     let mut returns = Returns::new(state, now);
     for tasks in &mut groups {
         if let Some(changes) = tasks.first().and_then(|it| turns.get_mut(&*it.service_id)) {
-            let with_home = tasks
+            let with_data = tasks
                 .iter()
                 .copied()
-                .find(|it| preferred_nodes(it).next().is_some());
-            competing.extend(with_home.map(|task| task.service_id.as_str()));
+                .find(|it| preferred_nodes(it).chain(data_volumes(it)).next().is_some());
+            competing.extend(with_data.map(|task| task.service_id.as_str()));
             returns.place(tasks, &mut fleet, &mut addresses, changes);
         }
     }

@@ -20,7 +20,10 @@ use crate::{
     },
     observed_state,
     plan::{
-        changes::Changes, homes::preferred_nodes, orchestrator::stop_deadline, task::created_at,
+        changes::Changes,
+        homes::{preferred_nodes, volumes::data_volumes},
+        orchestrator::stop_deadline,
+        task::created_at,
         times::opt_date_time,
     },
 };
@@ -100,6 +103,16 @@ impl<'a> Returns<'a> {
         addresses: &mut Addresses<'a>,
         changes: &mut Changes,
     ) {
+        tasks.retain(|&task| {
+            let Some(position) = self.busy_own_node(task, fleet) else {
+                return true;
+            };
+            if changes.has_capacity() {
+                set_pending(task, WAITING, "", self.now, changes);
+            }
+            self.waiting.push((task, position));
+            false
+        });
         let first = (tasks.iter().copied()).find(|task| preferred_nodes(task).next().is_some());
         let Some(needs) = first.and_then(|task| TaskRequirements::from_task(task, self.state))
         else {
@@ -142,6 +155,22 @@ impl<'a> Returns<'a> {
         for (task, position) in self.waiting {
             fleet.loads[position].hold(task);
         }
+    }
+
+    /// Returns the index of the node that a task must run on, if a removed service with the same name
+    /// may still be writing to the task's volumes there.
+    fn busy_own_node(&mut self, task: &Task, fleet: &Fleet<'a>) -> Option<usize> {
+        let position = fleet.position(&task.node_id)?;
+        data_volumes(task).next()?;
+        let (state, now) = (self.state, self.now);
+        let occupants = self.occupants.entry(position);
+        let occupants = occupants.or_insert_with(|| Occupants::from_node(state, &task.node_id));
+        let mut removed = occupants
+            .removed
+            .get(&*task.service_annotations().name)?
+            .iter();
+        let is_stopping = removed.any(|old| stop_deadline(old).is_some_and(|end| now < end));
+        is_stopping.then_some(position)
     }
 
     fn choose(
