@@ -157,8 +157,8 @@ impl<'a> Returns<'a> {
         }
     }
 
-    /// Returns the index of the node that a task must run on, if a removed service with the same name
-    /// may still be writing to the task's volumes there.
+    /// For a task that is pinned to a node, returns that node's index while a removed service with
+    /// the same name may still be writing to the task's volumes.
     fn busy_own_node(&mut self, task: &Task, fleet: &Fleet<'a>) -> Option<usize> {
         let position = fleet.position(&task.node_id)?;
         data_volumes(task).next()?;
