@@ -518,17 +518,26 @@ fn memory(scene: &Scene, node: &Waxseal, markers: &Markers, when: &str) -> Resul
 /// Dumps all of the daemon's memory that a debugger can read, 2 s after the last call.
 fn core_file(scene: &Scene, node: &Waxseal) -> Result<PathBuf> {
     sleep(REST);
-    let core = scene.dir().join("core");
+    let path = scene.dir().join("core");
     let pid = node.pid()?.to_string();
-    let gcore = require("gcore", "gdb")?;
     // Save the thread names for debugging, because the core also contains each thread's registers.
     fs::write(scene.dir().join("threads"), threads(&pid)?)?;
-    let output = run(
-        Command::new(gcore).arg("-a").arg("-o").arg(&core).arg(&pid),
-        LIMIT,
-    )?;
-    ensure!(output.code == 0, "gcore: {} {}", output.out(), output.err());
-    let path = PathBuf::from(format!("{}.{pid}", core.display()));
+    // Run gdb directly, because `gcore -a` takes several seconds to load the daemon's symbols. Both
+    // commands dump the same memory.
+    let mut gdb = Command::new(require("gdb", "gdb")?);
+    gdb.args(["--nx", "--batch", &format!("--exec=/proc/{pid}/exe")]);
+    for command in [
+        "set debuginfod enabled off",
+        "set auto-solib-add off",
+        "set use-coredump-filter off",
+        "set dump-excluded-mappings on",
+        &format!("attach {pid}"),
+        &format!("gcore {}", path.display()),
+    ] {
+        gdb.args(["-ex", command]);
+    }
+    let output = run(&mut gdb, LIMIT)?;
+    ensure!(output.code == 0, "gdb: {} {}", output.out(), output.err());
     let bytes = fs::metadata(&path)?.len();
     ensure!(bytes > 10 << 20, "the core file has only {bytes} bytes");
     Ok(path)
