@@ -20,6 +20,13 @@ fn a_stock_engine_starts_a_task_with_its_recorded_config() -> Result<()> {
             ensure!(manager.docker.ok_line("node ls")?.matches("Ready").count() == 2);
             Ok(())
         })?;
+        // The engine forks iptables while it sets up the ingress network. If a child inherits the
+        // open config file, the engine can't remount the directory, and the task fails.
+        eventually("the engine has set up the ingress network", SOON, || {
+            let bridge = engine.docker.ok_line("network inspect docker_gwbridge")?;
+            ensure!(bridge.contains("ingress-sbox"), "{bridge}");
+            Ok(())
+        })?;
         engine.signal(Signal::STOP)?;
         let changed = (|| {
             manager.docker.ok_line(
