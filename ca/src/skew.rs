@@ -41,7 +41,7 @@ pub fn describe_validity_skew(
         let signed = not_before.checked_add(Duration::HOUR).unwrap_or(not_before);
         return Some(format!(
             "this host's clock is at least {} behind the manager's: it reads {}, but the manager \
-             signed its certificate at {}; correct this host's clock, then try again",
+             signed its certificate at {}",
             format_skew_duration(signed - local_now),
             time_text(local_now),
             time_text(signed),
@@ -50,8 +50,7 @@ pub fn describe_validity_skew(
     if local_now > not_after {
         return Some(format!(
             "the manager's certificate expired at {}, which was {} ago according to this host's \
-             clock ({}); if this host's clock is ahead, correct it; otherwise, restart the \
-             manager so that it renews its certificate",
+             clock ({})",
             time_text(not_after),
             format_skew_duration(local_now - not_after),
             time_text(local_now),
@@ -83,8 +82,7 @@ pub fn describe_set_back(local_now: OffsetDateTime, newest: OffsetDateTime) -> O
     (behind > BACKDATE).then(|| {
         format!(
             "this manager is not signing certificates because its clock is {} behind the latest \
-             time recorded in the swarm ({} here, {} recorded); correct the clock, or wait 2 min \
-             if the clock is right",
+             time recorded in the swarm ({} here, {} recorded)",
             format_skew_duration(behind),
             time_text(local_now),
             time_text(newest),

@@ -3377,6 +3377,9 @@ pub struct NodeReport {
     /// Absent if they are unknown.
     #[prost(message, optional, tag = "485")]
     pub routes: ::core::option::Option<HostRoutes>,
+    /// Set if this worker knows that it couldn't become a manager.
+    #[prost(message, optional, tag = "511")]
+    pub promotion_problem: ::core::option::Option<NodeProblem>,
 }
 /// A container that doesn't match the status that its engine has reported for the task.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3456,6 +3459,9 @@ pub struct NodeProblem {
     /// Such as `notice`. Empty if the code's usual severity applies.
     #[prost(string, tag = "3")]
     pub severity: ::prost::alloc::string::String,
+    /// The cause with its details, as JSON. If it's missing or unknown, the code's usual fix applies.
+    #[prost(string, tag = "510")]
+    pub cause: ::prost::alloc::string::String,
 }
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]

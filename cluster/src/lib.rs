@@ -12,7 +12,7 @@ mod backoff;
 #[expect(missing_docs, reason = "the fields are documented in proto/")]
 #[allow(clippy::all, reason = "generated code")]
 pub mod objects;
-mod problem;
+pub mod problem;
 mod refusal;
 
 // The state.
@@ -59,7 +59,7 @@ pub use objects::{
     references::{config_ids, is_final, observed_state, secret_ids},
     timestamps::{date_time, timestamp},
 };
-pub use problem::{AffectedManager, ManagerProblem};
+
 pub use refusal::{Refusal, RefusalMessage};
 pub use state::{
     State,

@@ -237,13 +237,13 @@ fn with_reason(failure: Failure, reason: Option<ErrorReason>) -> Failure {
              `waxseal unlock` and enter the unlock key; to print the key, run `waxseal swarm \
              unlock-key` on an unlocked manager",
         ),
-        ErrorReason::NoLeader => Failure::refused("this manager has no leader, probably because too few managers are online")
-            .hint("run `waxseal doctor` to find the cause, or `waxseal manager ls` to list the managers"),
+        ErrorReason::NoLeader => Failure::refused("this manager can't find a leader; it may be cut off, or too many managers may be offline")
+            .hint("try another manager, which may still work, or run `waxseal doctor` to find the cause"),
         ErrorReason::ManagerLeftBehind => Failure::refused(
             "this manager is no longer part of the swarm, which can happen after `waxseal swarm \
              init --force-new-cluster`",
         )
-        .hint("run `waxseal swarm leave --force` on this node, then join it again"),
+        .hint(waxseal_daemon::fix(&waxseal_cluster::problem::Cause::LeftBehind)),
         _ if failure.hint.is_some() => failure,
         ErrorReason::JoinTokenInvalid => failure.hint("run `waxseal swarm join-token worker` or `waxseal swarm join-token manager` on a manager to get the current token"),
         ErrorReason::JoinRootMismatch => failure.hint(

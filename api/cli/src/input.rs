@@ -287,6 +287,11 @@ impl KeyFile {
         Ok(entries)
     }
 
+    /// Returns true if the file has an entry of this kind outside its comments.
+    pub(crate) fn contains(&self, kind: EntryKind) -> bool {
+        SavedText::decode(&self.bytes).is_ok_and(|text| text.entries(kind).next().is_some())
+    }
+
     /// Returns the file's join token. Fails if there are several, because each implies a role.
     pub(crate) fn join_token(&self) -> Result<Zeroizing<String>, Failure> {
         match <[_; 1]>::try_from(self.entries(EntryKind::JoinToken)?) {

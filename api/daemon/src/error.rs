@@ -2,10 +2,17 @@
 
 use std::{io, path::PathBuf};
 
-use waxseal_api::ClusterError;
+use waxseal_agent::IdentityError;
+use waxseal_api::{
+    ClusterError,
+    health::{fix, repair, with_fix},
+};
 use waxseal_autolock::OpenError;
-use waxseal_cluster::chain_text;
-use waxseal_manager::StartError;
+use waxseal_cluster::{
+    chain_text,
+    problem::{Obstacle, Problem, StartFailure},
+};
+use waxseal_manager::{Failure, PageCipherError, RestoreError, StartError};
 use waxseal_raft_store::StoreError;
 
 use crate::{
@@ -28,21 +35,17 @@ pub(crate) enum MemberError {
     UnlockKey(#[from] FetchKeyError),
     #[error(transparent)]
     Address(#[from] AddressError),
-    #[error("the interface that it should use has no address; see `waxseal node address`")]
+    #[error("the interface that it should use has no address")]
     NoAddress,
     /// The log from an earlier membership can't be removed.
     #[error("cannot remove {}", path.display())]
     FormerLog { path: PathBuf, source: io::Error },
     #[error(
-        "{} does not contain a Raft log, but this node is a swarm manager. Make sure that the \
-         disk is mounted, or restore the directory, then restart the daemon",
+        "{} does not contain a Raft log, but this node is a swarm manager",
         path.display()
     )]
     LogMissing { path: PathBuf },
-    #[error(
-        "node.pb is missing, and no local Raft log lists this node as a manager; restore the file \
-         from a backup"
-    )]
+    #[error("node.pb is missing, and no local Raft log lists this node as a manager")]
     NotInLog,
     #[error("failed to start the agent")]
     Agent(#[source] waxseal_agent::StartError),
@@ -73,19 +76,46 @@ impl MemberError {
         }
     }
 
-    /// Returns true if data is permanently lost unless there is a backup.
-    pub(crate) fn is_loss(&self) -> bool {
+    /// Classifies the error for a node that can't start.
+    pub(crate) fn failure(&self) -> StartFailure {
         match self {
-            MemberError::NodeFile(error) => matches!(error, NodeFileError::Damaged { .. }),
-            MemberError::Keys(error) => error.is_loss(),
-            MemberError::Manager(StartError::Store(error)) => matches!(
-                error,
-                StoreError::Corrupt { .. }
-                    | StoreError::Foreign { .. }
-                    | StoreError::UnknownKey { .. }
-            ),
-            MemberError::LogMissing { .. } | MemberError::NotInLog => true,
-            _ => false,
+            MemberError::Keys(error) => error.failure(),
+            MemberError::Manager(error) => manager_failure(error),
+            MemberError::NodeFile(NodeFileError::Damaged { .. }) => StartFailure::DamagedNodeFile,
+            MemberError::NodeFile(NodeFileError::TooNew { .. }) => StartFailure::NewerFormat,
+            MemberError::NodeFile(NodeFileError::Io { .. }) | MemberError::FormerLog { .. } => {
+                StartFailure::Disk
+            }
+            MemberError::Address(_) | MemberError::NoAddress => StartFailure::NoAddress,
+            MemberError::LogMissing { .. } => StartFailure::MissingDirectory,
+            MemberError::NotInLog => StartFailure::LostFile,
+            MemberError::UnlockKey(_) | MemberError::Agent(_) | MemberError::NoRaftKeys => {
+                StartFailure::Other
+            }
+        }
+    }
+
+    /// Classifies the error for a node that can't start using a new certificate.
+    pub(crate) fn obstacle(&self) -> Obstacle {
+        match self {
+            MemberError::Address(error) => error.obstacle(),
+            MemberError::UnlockKey(FetchKeyError::NoResponse { .. }) => Obstacle::NoUnlockKey,
+            MemberError::UnlockKey(FetchKeyError::Malformed) => Obstacle::MalformedUnlockKey,
+            _ if self.failure() == StartFailure::Disk => Obstacle::Disk,
+            _ => Obstacle::Other,
+        }
+    }
+
+    /// Returns an error with this message for the API's caller, and with the fix if there is one.
+    pub(crate) fn with_repair(&self, message: String) -> ClusterError {
+        let error = ClusterError::Internal(message);
+        match self {
+            MemberError::Address(address) => address.clone().into(),
+            // The operator has just chosen the address, and this message must match Docker's.
+            MemberError::Manager(StartError::Listen { .. }) => error,
+            MemberError::UnlockKey(_) => error.hint(fix(&self.obstacle().in_promotion())),
+            _ if let Some(step) = repair(self.failure()) => error.hint(step),
+            _ => error,
         }
     }
 
@@ -114,10 +144,85 @@ impl MemberError {
             })
         )
     }
+}
 
-    /// Returns true if the root certificate is intact but not valid according to the host's clock.
-    pub(crate) fn is_clock_error(&self) -> bool {
-        matches!(self, MemberError::Keys(error @ KeysError::Root { .. }) if !error.is_lost_public_file())
+fn manager_failure(error: &StartError) -> StartFailure {
+    match error {
+        StartError::Store(error) | StartError::Restore(RestoreError::Store(error)) => {
+            store_failure(error)
+        }
+        StartError::Restore(RestoreError::Level(_)) => StartFailure::NewerFormat,
+        StartError::Restore(_) => StartFailure::UnreadableState,
+        StartError::Failed(failure) => raft_failure(failure),
+        StartError::PayloadCipher(PageCipherError::Lock { .. }) => StartFailure::MemoryLock,
+        StartError::Join {
+            is_unreachable: true,
+            ..
+        } => StartFailure::NotReachable,
+        _ => StartFailure::Other,
+    }
+}
+
+/// Classifies the error that stopped a manager.
+pub(crate) fn raft_failure(failure: &Failure) -> StartFailure {
+    match failure {
+        Failure::Store(error) => store_failure(error),
+        Failure::Entry { .. } => StartFailure::UnreadableState,
+        _ => StartFailure::Other,
+    }
+}
+
+fn store_failure(error: &StoreError) -> StartFailure {
+    match error {
+        StoreError::Io { .. } | StoreError::NoSpace { .. } | StoreError::Stopped => {
+            StartFailure::Disk
+        }
+        StoreError::Corrupt { .. } => StartFailure::CorruptLog,
+        StoreError::TooNew { .. } => StartFailure::NewerFormat,
+        StoreError::Foreign { .. } => StartFailure::ForeignLog,
+        StoreError::UnknownKey { file, .. } if file.extension().is_some_and(|it| it == "seg") => {
+            StartFailure::UnknownSegmentKey
+        }
+        StoreError::UnknownKey { .. } => StartFailure::UnknownKey,
+        _ => StartFailure::Other,
+    }
+}
+
+impl MemberError {
+    /// Converts the error for the agent. `action` is what failed, such as "become a manager".
+    pub(crate) fn for_agent(&self, action: &str) -> IdentityError {
+        IdentityError {
+            obstacle: self.obstacle(),
+            text: format!("this node can't {action}: {}", chain_text(self)),
+        }
+    }
+}
+
+/// The hint for a command that names a manager which this node can't use.
+pub(crate) const CHECK_ADDRESS: &str =
+    "check that a manager in this cluster is running and unlocked at that address";
+
+/// Returns the error for a command that names a manager.
+pub(crate) fn command_error(problem: &Problem) -> ClusterError {
+    match problem.obstacle() {
+        Some(Obstacle::Unreachable | Obstacle::WrongServer) => {
+            ClusterError::Unavailable(problem.text.clone()).hint(CHECK_ADDRESS)
+        }
+        _ => ClusterError::blocked_by(problem),
+    }
+}
+
+/// Returns the message for a failed `waxseal node rejoin`, which must not suggest that command.
+pub(crate) fn rejoin_text(problem: &Problem) -> String {
+    match problem.obstacle() {
+        Some(Obstacle::Unreachable | Obstacle::WrongServer) => {
+            format!("{problem}; {CHECK_ADDRESS}")
+        }
+        Some(Obstacle::Rejected | Obstacle::Untrusted | Obstacle::UntrustedIssuer) => {
+            format!("{problem}; run `waxseal swarm leave --force` on this node, then join it again")
+        }
+        Some(Obstacle::Other) => problem.text.clone(),
+        _ => with_fix(problem),
     }
 }
 
@@ -130,7 +235,7 @@ pub(crate) fn internal(error: impl Into<AnyError>) -> ClusterError {
 
 impl From<MemberError> for ClusterError {
     fn from(error: MemberError) -> ClusterError {
-        ClusterError::Internal(match &error {
+        error.with_repair(match &error {
             // This matches Docker Engine's message.
             MemberError::Manager(cause @ StartError::Listen { .. }) => {
                 format!("manager stopped: {cause}")
@@ -153,6 +258,7 @@ mod tests {
             MemberError::Manager(StartError::Join {
                 reason,
                 should_retry,
+                is_unreachable: false,
             })
         };
         assert!(!join(false).should_retry_join());

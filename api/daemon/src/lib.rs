@@ -51,9 +51,12 @@ pub use sockets::{
 };
 pub use unlock::{CommandLine, CommandLineError, KeyLocation, UnlockSettings};
 /// The warning about an engine's authorization plugins, for commands that inspect the engine.
-pub use waxseal_api::authorization_warning;
+pub use waxseal_api::{
+    authorization_problem,
+    health::{fix, with_fix},
+};
 /// The warning about an engine's `live-restore` option, for commands that inspect the engine.
-pub use waxseal_engine::LIVE_RESTORE_WARNING;
+pub use waxseal_engine::live_restore_problem;
 /// Seals payloads in memory. Exported for code that reads backups.
 pub use waxseal_manager::PageCipher;
 /// The disk abstraction for a daemon's files, and its implementation on the real file system.

@@ -1,7 +1,7 @@
 //! Errors from requests to the cluster state and the local node.
 
 use waxseal_api_types::ErrorReason;
-use waxseal_cluster::Refusal;
+use waxseal_cluster::{Refusal, problem::Problem};
 
 /// Error from a cluster request.
 #[derive(Debug, thiserror::Error)]
@@ -77,5 +77,10 @@ impl ClusterError {
     #[must_use]
     pub fn hint(self, hint: impl Into<String>) -> ClusterError {
         ClusterError::WithHint(Box::new(self), hint.into())
+    }
+
+    /// Returns the error for a request that fails because of a problem, with the catalog's fix.
+    pub fn blocked_by(problem: &Problem) -> ClusterError {
+        ClusterError::Unavailable(problem.text.clone()).hint(crate::health::fix(&problem.cause))
     }
 }

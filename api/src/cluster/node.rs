@@ -13,7 +13,7 @@ use waxseal_api_types::{
     backup::RootOutcome,
     nodes::{RejoinProgress, TaskFiles},
 };
-pub use waxseal_api_types::{Warning, WarningCode, status::HostEngine, unlock::ShareProgress};
+pub use waxseal_api_types::{WarningCode, status::HostEngine, unlock::ShareProgress};
 pub use waxseal_autolock::LocalNodeState;
 use waxseal_autolock::backup::FileKey;
 use waxseal_ca::{JoinToken, rotation::UnsignedRoot};
@@ -21,6 +21,7 @@ use waxseal_cluster::{
     SignerProbe,
     objects::{ClusterSpec, ContainerSpec, GenericResource, NodeReport},
     plan::MemberView,
+    problem::{Cause, Problem},
 };
 use zeroize::Zeroizing;
 
@@ -150,9 +151,8 @@ pub struct LocalNode {
     pub control_available: bool,
     /// True if the node has a manager certificate, but its manager is not serving yet.
     pub entering: bool,
-    /// True if the managers permanently reject this node, for example because it was removed.
-    pub is_rejected: bool,
-    /// The cause of the error state, or the lock message if the node is locked.
+
+    /// The cause of the error state and its fix, or the lock message if the node is locked.
     pub error: String,
     /// Known managers as (node ID, address), including this node.
     pub remote_managers: Vec<(String, String)>,
@@ -160,24 +160,40 @@ pub struct LocalNode {
     pub engine: Option<HostEngine>,
     /// The enabled methods for unlocking this node's manager.
     pub unlock_methods: Vec<UnlockMethodInfo>,
-    /// Warnings for the operator, such as TLS 1.2 being enabled or memory being swappable.
-    pub warnings: Vec<Warning>,
-    /// Details that the next steps depend on, if the state alone doesn't determine those steps.
-    pub situation: Option<crate::health::Situation>,
+    /// Everything that the node's own checks have found.
+    pub problems: Vec<Problem>,
 }
 
 impl LocalNode {
-    pub(crate) fn has_warning(&self, code: WarningCode) -> bool {
-        self.warnings.iter().any(|warning| warning.code == code)
+    pub(crate) fn has_code(&self, code: WarningCode) -> bool {
+        self.problems
+            .iter()
+            .any(|it| crate::health::code(it) == Some(code))
+    }
+
+    fn has_cause(&self, is_wanted: impl Fn(&Cause) -> bool) -> bool {
+        self.problems
+            .iter()
+            .any(|problem| is_wanted(&problem.cause))
+    }
+
+    /// Returns true if the managers permanently reject this node, for example because it was
+    /// removed. A manager that was left behind is rejected too, but has a finding of its own.
+    pub fn is_rejected(&self) -> bool {
+        self.has_cause(Cause::is_rejection) && !self.has_code(WarningCode::ManagerLeftBehind)
+    }
+
+    /// Returns [`LocalNode::error`] without its fix, for output that lists the next steps too.
+    pub(crate) fn cause_of_error(&self) -> &str {
+        let mut problems = self.problems.iter();
+        let failure = problems.find(|it| matches!(it.cause, Cause::Failed { .. }));
+        failure.map_or(&self.error, |problem| &problem.text)
     }
 
     /// Returns true if this manager is locked, but may unlock without an operator. Peer unlock
     /// qualifies even after a failure, because it fails until the other managers elect a leader.
     pub(crate) fn is_unlocking(&self) -> bool {
-        let has_majority = matches!(
-            self.situation,
-            Some(crate::health::Situation::LockedManager { managers: 3.. })
-        );
+        let has_majority = self.has_cause(|it| matches!(it, Cause::Locked { managers: 3.. }));
         let may_work = |method: &UnlockMethodInfo| {
             if method.is_peers() {
                 has_majority
@@ -199,7 +215,7 @@ pub struct UnlockMethodInfo {
     /// A description of which threats the method does and doesn't protect against.
     pub protection: &'static str,
     /// The reason that the method currently doesn't work, if any.
-    pub problem: Option<String>,
+    pub problem: Option<Problem>,
 }
 
 impl UnlockMethodInfo {
@@ -219,16 +235,16 @@ pub struct Unlocked {
     pub from: String,
 }
 
-/// Warns that an engine's authorization plugins don't protect the cluster. Returns `None` if there
-/// are no plugins.
-pub fn authorization_warning(plugins: &[String]) -> Option<String> {
+/// Returns the problem that an engine's authorization plugins don't protect the cluster, if it has
+/// any.
+pub fn authorization_problem(plugins: &[String]) -> Option<Problem> {
     (!plugins.is_empty()).then(|| {
-        format!(
+        Cause::EngineAuthorizationBypassed.problem(format!(
             "the Docker Engine's authorization plugins ({}) don't see cluster requests, so anyone \
              who can use the Waxseal API can manage services, secrets, and nodes regardless of \
-             their policy; give API access only to administrators",
+             their policy",
             plugins.join(", ")
-        )
+        ))
     })
 }
 
@@ -401,6 +417,6 @@ pub struct ManagerGroup {
     pub lag: Option<u64>,
     /// The node IDs of the managers whose disks are slow.
     pub slow_disks: Vec<String>,
-    /// Warnings about the managers' Raft logs and disks, each with a suggested fix.
-    pub warnings: Vec<Warning>,
+    /// The problems with the managers' logs, disks, and connections.
+    pub problems: Vec<Problem>,
 }

@@ -12,7 +12,7 @@ use waxseal_cluster::objects;
 use crate::{
     cluster::{ClusterError, DaemonInfo, LocalNode, LocalNodeState, Store, WarningCode},
     docker::system::VERSION,
-    health::{Reach, Request, check_due},
+    health::{Reach, Request, check_due, local_warnings},
     http::{
         error::{ApiError, LOCKED},
         event_hub::Hub,
@@ -200,7 +200,11 @@ pub(crate) async fn info(
     let now = api.node.now();
     let swarm = swarm_info(&local, view.as_ref(), now);
     let mut warnings = vec![SOCKET_WARNING.to_owned()];
-    warnings.extend((local.warnings.iter()).map(|warning| format!("WARNING: {}", warning.text())));
+    warnings.extend(
+        local_warnings(&*api.node, &local)
+            .iter()
+            .map(|warning| format!("WARNING: {}", warning.text())),
+    );
     warnings.extend(local.unlock_methods.iter().map(|method| {
         let (from, protection) = (&method.from, method.protection);
         format!("WARNING: this manager can also be unlocked with {from}: {protection}")

@@ -9,10 +9,10 @@ use waxseal_cluster::{
     State as ClusterState, date_time, hostname,
     objects::{self, Membership, NodeRole, RemoveNode, UpdateNode, command::Op},
     timestamp,
-    trust::absence::status_message,
 };
 
 use crate::{
+    health::status_message,
     http::{
         error::{ApiError, found},
         extract::{Caller, Id, Json, Params},
@@ -137,6 +137,9 @@ async fn update(
             .spec
             .as_ref()
             .is_some_and(|old| old.desired_role() == NodeRole::Worker);
+    if is_promotion {
+        crate::health::check_promotion(&*api.store, &node).await?;
+    }
     let op = |expected_version| {
         Op::UpdateNode(UpdateNode {
             node_id: node.id.clone(),

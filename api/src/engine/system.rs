@@ -19,7 +19,7 @@ use super::{
     json::{BufferedJson, list_or_null, take_list},
     request_head::RequestHead,
 };
-use crate::{cluster::authorization_warning, http::version::ApiVersion};
+use crate::{cluster::authorization_problem, health::with_fix, http::version::ApiVersion};
 
 /// Timeout for the engine's part of a response.
 const ENGINE_RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -134,8 +134,8 @@ pub(super) async fn info(
     let mut all = take_list(&mut response.value, "Warnings");
     // The cluster reports this warning too, but only after the daemon has checked the engine.
     let plugins = Vec::<String>::deserialize(&response.value["Plugins"]["Authorization"]);
-    let bypassed = authorization_warning(&plugins.unwrap_or_default());
-    let bypassed = bypassed.map(|text| json!(format!("WARNING: {text}")));
+    let bypassed = authorization_problem(&plugins.unwrap_or_default());
+    let bypassed = bypassed.map(|it| json!(format!("WARNING: {}", with_fix(&it))));
     all.extend(bypassed.filter(|warning| !warnings.contains(warning)));
     all.append(&mut warnings);
     if let Value::Object(fields) = &mut response.value {

@@ -12,7 +12,7 @@ use waxseal_cluster::{
     trust::absence::{Lockout, lockout},
 };
 
-use super::{Inputs, Refine, finding, node_subject, time};
+use super::{Inputs, Refine, finding, lockout_step, node_subject, time};
 
 /// Maximum time to detect that a node has left. Its host may join again during this delay.
 const MAX_DETECTION_DELAY: Duration = Duration::seconds(20);
@@ -34,7 +34,7 @@ enum Remedy {
 pub(super) fn check(inputs: &Inputs, state: &State, findings: &mut Vec<Finding>) {
     let members = inputs.group.as_ref().map_or(&[][..], |it| &it.members);
     // While both halves of a split cluster have a leader, don't advise abandoning either one.
-    let is_split = inputs.local.has_warning(Code::SplitCluster);
+    let is_split = inputs.local.has_code(Code::SplitCluster);
     for node in state.nodes().filter(|node| !awaits_approval(node)) {
         let is_member = members.iter().any(|member| member.node_id == node.id);
         let found = match (&inputs.probes, remedy(state, node, inputs.now)) {
@@ -53,7 +53,7 @@ pub(super) fn check(inputs: &Inputs, state: &State, findings: &mut Vec<Finding>)
 
 fn unresponsive(state: &State, node: &Node, cause: &str) -> Finding {
     let name = state.node_label(node);
-    let text = format!("manager {name} is not responding: {cause}");
+    let text = format!("manager {name} is not responding to this manager: {cause}");
     let found = finding(Code::NodeDown, text).run(&["manager", "ls"]);
     found.fix(format!(
         "{}; if it is running, check the network and the firewalls",
@@ -146,6 +146,11 @@ fn start(state: &State, node: &Node) -> String {
             "start {name}; if it is running, run waxseal status on it, because it hasn't connected \
              since the recovery and may need waxseal node rejoin"
         ),
+        // A node that can't finish its promotion loses its session.
+        None if node.spec().desired_role() == NodeRole::Manager => format!(
+            "start {name}; if it is running, run waxseal status on it, because it hasn't finished \
+             its promotion; demoting it makes it a worker again"
+        ),
         None => format!("start {name}"),
     }
 }
@@ -205,10 +210,8 @@ fn down(state: &State, node: &Node, removal: &str, now: OffsetDateTime) -> Findi
         }
         None => format!("node {name} is not responding"),
     };
-    if let Some(Lockout {
-        reason,
-        step: Some(step),
-    }) = lockout(state, node, now)
+    if let Some(Lockout { reason, way_back }) = lockout(state, node, now)
+        && let Some(step) = lockout_step(node, way_back)
     {
         (text, fix) = (format!("{text}, and {reason}"), step.replace('`', ""));
     }

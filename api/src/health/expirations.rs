@@ -11,10 +11,9 @@ use waxseal_cluster::{
     objects::{LimitedToken, Node, NodeReport, NodeState, User},
     plan::is_revoked,
     shell_word,
-    trust::expiry::Holders,
 };
 
-use super::{Inputs, Refine, finding, node_subject, subject, time};
+use super::{Inputs, Refine, catalog::describe, finding, node_subject, subject, time};
 
 /// How early to warn about a user's certificate, or about a value that will be erased.
 const SHORT_NOTICE: Duration = Duration::WEEK;
@@ -58,14 +57,8 @@ pub(super) fn check(inputs: &Inputs, state: &State, findings: &mut Vec<Finding>)
 pub(super) fn authorities(inputs: &Inputs, state: &State) -> impl Iterator<Item = Finding> {
     let cas = state.cas().into_iter();
     cas.filter(|ca| ca.validity.has_expired(inputs.horizon()))
-        .map(|ca| {
-            let code = match ca.holders {
-                Holders::Nodes => Code::NodeCaExpiring,
-                Holders::Users => Code::UserCaExpiring,
-                Holders::Services => Code::IdentityRootValidity,
-            };
-            finding(code, ca.describe(inputs.now)).severity(Severity::Critical)
-        })
+        .filter_map(|ca| describe(&ca.expiration(inputs.now)))
+        .map(|found| found.severity(Severity::Critical))
 }
 
 pub(super) fn api_certificate(inputs: &Inputs, report: &NodeReport, name: &str) -> Option<Finding> {

@@ -173,7 +173,7 @@ async fn ask_leader(store: &dyn Store) -> Option<Reports> {
 }
 
 /// Returns true if the node sends reports and isn't known to be offline.
-fn should_report(node: &Node) -> bool {
+pub(super) fn should_report(node: &Node) -> bool {
     let labels = &node.description().engine().labels;
     labels.contains_key(LABEL_VERSION)
         && node.status().state() != NodeState::Down

@@ -1,67 +1,96 @@
 //! Rules for the node that runs the checks. They need neither a quorum nor the cluster's state.
 
-use waxseal_api_types::{WarningCode as Code, findings::Finding};
-use waxseal_cluster::State;
+use waxseal_api_types::{Warning, WarningCode as Code, findings::Finding};
+use waxseal_cluster::{State, problem::Problem};
 
-use super::{
-    Inputs, Reach, Refine, Situation, finding, is_about_reporter, next_steps, node_subject, subject,
-};
-use crate::cluster::{LocalNodeState, Warning};
+use super::{Inputs, Reach, Refine, catalog, finding, next_steps, node_subject, subject};
+use crate::cluster::{LocalNode, LocalNodeState, ManagerGroup, NodeControl};
 
 pub(super) fn findings(inputs: &Inputs, cluster: Option<&State>) -> Vec<Finding> {
-    let warnings = inputs.local.warnings.iter().filter(|_| inputs.is_admin());
+    let (local, group) = (&inputs.local, inputs.group.as_ref());
     // Without a quorum, no manager has a session.
-    let lacks_quorum = inputs.group.is_some() && !inputs.has_leader();
-    let has_cause = lacks_quorum || inputs.local.is_rejected;
-    let warnings = warnings.filter(|warning| warning.code != Code::NoSession || !has_cause);
-    let warnings = warnings.map(|warning| from_warning(inputs, cluster, warning));
-    state(inputs, cluster).into_iter().chain(warnings).collect()
+    let has_cause = (group.is_some() && !inputs.has_leader()) || local.is_rejected();
+    let problems = local.problems.iter().filter(|_| inputs.is_admin());
+    let problems = problems.filter_map(|problem| {
+        let found = describe(local, group, problem)?;
+        Some(attribute(inputs, cluster, problem, found))
+    });
+    let problems = problems.filter(|found| found.code != Code::NoSession || !has_cause);
+    state(inputs, cluster).into_iter().chain(problems).collect()
 }
 
-fn from_warning(inputs: &Inputs, cluster: Option<&State>, warning: &Warning) -> Finding {
-    let (local, code) = (&inputs.local, warning.code);
-    let mut found = finding(code, &warning.message);
-    found.severity = warning.severity.unwrap_or(found.severity);
+/// Returns this node's problems in the form that `/info`, its status, and its health check use.
+pub(crate) fn local_warnings(node: &dyn NodeControl, local: &LocalNode) -> Vec<Warning> {
+    if local.problems.is_empty() {
+        return Vec::new();
+    }
+    let group = node.managers();
+    let warning = |it| Some(to_warning(it, describe(local, group.as_ref(), it)?));
+    local.problems.iter().filter_map(warning).collect()
+}
+
+/// Converts a problem whose fix doesn't depend on this node's state.
+pub(crate) fn warning(problem: &Problem) -> Option<Warning> {
+    Some(to_warning(problem, catalog::describe(problem)?))
+}
+
+fn to_warning(problem: &Problem, found: Finding) -> Warning {
+    Warning {
+        code: found.code,
+        message: found.explanation,
+        fix: found.fix,
+        node_id: problem.node_id.clone().unwrap_or_default(),
+        severity: (!problem.deadlines.is_empty()).then_some(found.severity),
+    }
+}
+
+/// Returns the finding for a problem, taking into account that another problem may be its cause.
+fn describe(local: &LocalNode, group: Option<&ManagerGroup>, problem: &Problem) -> Option<Finding> {
+    let found = catalog::describe(problem)?;
+    let first = match found.code {
+        Code::NoSession => return Some(with_next_steps(local, group, found)),
+        Code::UnlockMethodFailing if local.is_unlocking() => next_steps(local, group).join("; "),
+        Code::UnlockMethodFailing if local.state == LocalNodeState::Locked => {
+            "unlock this manager with waxseal unlock; repair the method only if this warning \
+             remains once a majority of the managers is unlocked"
+                .to_owned()
+        }
+        Code::UnlockMethodFailing if group.is_some_and(|group| group.leader.is_none()) => {
+            "start and unlock a majority of the managers; repair the method only if this warning \
+             remains after that"
+                .to_owned()
+        }
+        _ => return Some(found),
+    };
+    let steps = [vec![first], catalog::specific_steps(&problem.cause)];
+    Some(found.fix(steps.concat().join("; ")))
+}
+
+/// Sets the node that a finding is about, unless it's about the cluster.
+fn attribute(
+    inputs: &Inputs,
+    cluster: Option<&State>,
+    problem: &Problem,
+    found: Finding,
+) -> Finding {
     let is_about_node = matches!(
-        code,
+        found.code,
         Code::NoSession | Code::RejoinPending | Code::RaftDiskFull | Code::RaftLogProblem
     );
-    if !warning.node_id.is_empty() {
-        let (id, node) = (
-            &warning.node_id,
-            cluster.and_then(|state| state.node(&warning.node_id)),
-        );
-        found =
-            found.about(node.map_or_else(|| subject("node", id, id), |node| node_subject(node)));
-    } else if is_about_node || is_about_reporter(code) {
-        found = found.about(inputs.own_subject());
-    }
-    match code {
-        _ if !warning.fix.is_empty() => found.fix(&warning.fix),
-        Code::NoSession | Code::ManagerLeftBehind | Code::ManagerIdentityInUse => {
-            with_next_steps(inputs, found)
+    match &problem.node_id {
+        Some(id) => {
+            let node = cluster.and_then(|state| state.node(id));
+            found.about(node.map_or_else(|| subject("node", id, id), |node| node_subject(node)))
         }
-        Code::RejoinPending if local.situation == Some(Situation::NeedsRejoin) => {
-            with_next_steps(inputs, found)
+        None if is_about_node || catalog::is_about_reporter(found.code) => {
+            found.about(inputs.own_subject())
         }
-        Code::UnlockMethodFailing if local.is_unlocking() => with_next_steps(inputs, found),
-        Code::UnlockMethodFailing if local.state == LocalNodeState::Locked => found.fix(
-            "unlock this manager with waxseal unlock; repair the method only if this warning \
-             remains once a majority of the managers is unlocked",
-        ),
-        Code::UnlockMethodFailing if inputs.group.is_some() && !inputs.has_leader() => found.fix(
-            "start and unlock a majority of the managers; repair the method only if this warning \
-             remains after that",
-        ),
-        Code::PeerUnlockUnavailable if local.remote_managers.len() < 3 => found
-            .run(&["swarm", "join-token", "manager"])
-            .fix("run waxseal swarm join-token manager, and add managers until there are three"),
-        _ => found,
+        None => found,
     }
 }
 
-fn with_next_steps(inputs: &Inputs, finding: Finding) -> Finding {
-    match next_steps(&inputs.local, inputs.group.as_ref()).as_slice() {
+fn with_next_steps(local: &LocalNode, group: Option<&ManagerGroup>, finding: Finding) -> Finding {
+    match next_steps(local, group).as_slice() {
         [] => finding,
         steps => finding.fix(steps.join("; ")),
     }
@@ -73,7 +102,7 @@ fn state(inputs: &Inputs, cluster: Option<&State>) -> Option<Finding> {
         inputs.group.as_ref(),
         inputs.own_name(cluster),
     );
-    let is_explained = local.has_warning(Code::NoSession) && inputs.is_admin();
+    let is_explained = local.has_code(Code::NoSession) && inputs.is_admin();
     let (code, text) = match (local.state, group) {
         (LocalNodeState::Inactive, _) => (Code::NotInCluster, format!("{name} isn't in a cluster")),
         (LocalNodeState::Locked, _) => (
@@ -82,14 +111,16 @@ fn state(inputs: &Inputs, cluster: Option<&State>) -> Option<Finding> {
         ),
         (LocalNodeState::Error, _) if inputs.is_admin() => (
             Code::NodeFailed,
-            format!("{name} isn't running: {}", local.error),
+            format!("{name} isn't running: {}", local.cause_of_error()),
         ),
         (LocalNodeState::Error, _) => (Code::NodeFailed, format!("{name} isn't running")),
-        _ if local.is_rejected => {
-            let mut warnings = local.warnings.iter().filter(|_| inputs.is_admin());
-            let cause = warnings.find(|warning| warning.code == Code::NoSession);
-            let cause = cause.map_or("no session with a manager", |warning| &warning.message);
-            (Code::NodeRejected, format!("{name} has {cause}"))
+        _ if local.is_rejected() => {
+            let mut problems = local.problems.iter().filter(|_| inputs.is_admin());
+            let text = match problems.find(|problem| problem.cause.is_rejection()) {
+                Some(problem) => format!("{name} can't work with the managers: {problem}"),
+                None => format!("the managers reject {name}"),
+            };
+            (Code::NodeRejected, text)
         }
         (LocalNodeState::Pending, _) => (
             Code::NodeStarting,
@@ -105,13 +136,7 @@ fn state(inputs: &Inputs, cluster: Option<&State>) -> Option<Finding> {
             format!("{name} has no session with a manager"),
         ),
         (LocalNodeState::Active, Some(group)) if group.leader.is_none() => {
-            let voters = group.members.iter().filter(|member| member.voter).count();
-            let text = format!(
-                "{name} can't find a leader, so you can't make changes; {} of {voters} managers must \
-                 be up",
-                voters / 2 + 1
-            );
-            (Code::NoQuorum, text)
+            (Code::NoQuorum, no_leader(inputs, group, &name))
         }
         (LocalNodeState::Active, Some(_)) => {
             let was_asked = inputs.request.reach != Reach::Local;
@@ -132,13 +157,34 @@ fn state(inputs: &Inputs, cluster: Option<&State>) -> Option<Finding> {
             "ask an administrator to run waxseal doctor on {name}"
         ))
     } else if code == Code::NoQuorum
-        && local.situation.is_none()
+        && catalog::blocker(local).is_none()
         && has_running_majority(inputs, &[])
     {
         found.fix(election_fix(inputs, cluster))
     } else {
-        with_next_steps(inputs, found)
+        with_next_steps(local, group, found)
     })
+}
+
+/// A manager that is cut off sees the same thing as one whose peers are all down, so this makes no
+/// claim about the rest of the cluster.
+fn no_leader(inputs: &Inputs, group: &ManagerGroup, name: &str) -> String {
+    let voters = group.members.iter().filter(|member| member.voter).count();
+    let majority = voters / 2 + 1;
+    let what = if inputs.probes.is_none() || has_running_majority(inputs, &[]) {
+        "can't find a leader"
+    } else {
+        "can't reach enough of the other managers"
+    };
+    let others = if voters > majority {
+        ", but the other managers may still work"
+    } else {
+        ""
+    };
+    format!(
+        "{name} {what}, so you can't make changes through it{others}; {majority} of {voters} \
+         managers must be up and connected"
+    )
 }
 
 /// Returns the fix for managers that are running but have no leader.

@@ -2,7 +2,8 @@
 //! reports into findings, and every interface shows those findings.
 //!
 //! `gather` collects the inputs, `catalog` describes each code, `urgency` rates unfinished work,
-//! and the other modules hold the rules. A node observes its own host and passes the results in as warnings.
+//! and the other modules hold the rules. A node observes its own host and passes the results
+//! in as problems, which `local` and `report` turn into findings.
 
 mod absent;
 mod audit;
@@ -19,6 +20,7 @@ mod managers;
 mod networks;
 mod nodes;
 mod production;
+mod report;
 mod secrets;
 mod services;
 mod sources;
@@ -44,10 +46,17 @@ use waxseal_cluster::{
     trust::unlock_key::name_or_id,
 };
 
-pub(crate) use self::{catalog::next_steps, cluster::describe_exposure, gather::check_due};
 pub use self::{
-    catalog::{Situation, finding, is_about_reporter, manager_warning},
+    catalog::{finding, fix, repair, with_fix},
     gather::{Reach, Request, check},
+    report::{encode_problem, reportable},
+};
+pub(crate) use self::{
+    catalog::{lockout_step, next_steps, status_message},
+    cluster::describe_exposure,
+    gather::check_due,
+    local::{local_warnings, warning},
+    report::check_promotion,
     urgency::retry_severity,
 };
 use crate::{
@@ -108,7 +117,7 @@ pub(crate) fn diagnose(
     watchlist: &mut Watchlist,
 ) -> Findings {
     // A removed manager's state is outdated, and advice based on it could harm the cluster.
-    let state = state.filter(|_| !inputs.local.is_rejected);
+    let state = state.filter(|_| !inputs.local.is_rejected());
     let mut own = local::findings(inputs, state);
     let mut all = Vec::new();
     if let Some(state) = state {
@@ -161,6 +170,11 @@ pub(crate) fn diagnose(
         own,
         cluster: all,
     }
+}
+
+/// Returns the code of a problem, unless it only explains the node's state.
+pub fn code(problem: &waxseal_cluster::problem::Problem) -> Option<WarningCode> {
+    catalog::code(&problem.cause)
 }
 
 /// Puts the worst findings first, and then causes before their effects.

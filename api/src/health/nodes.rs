@@ -8,7 +8,7 @@ use waxseal_api_types::{
 };
 use waxseal_cluster::{
     State, counted, is_waxseal_node,
-    objects::{Node, NodeReport, NodeState},
+    objects::{Node, NodeState},
     plan::{
         LABEL_VERSION, PLUGIN_ENGINE_LOST, PLUGIN_ENGINE_OFFLINE, PLUGIN_ISOLATED,
         PLUGIN_NO_OVERLAY, has_limitation,
@@ -16,7 +16,7 @@ use waxseal_cluster::{
     reported_feature_level,
 };
 
-use super::{Inputs, Refine, expirations, finding, is_about_reporter, node_subject};
+use super::{Inputs, Refine, expirations, finding, node_subject, report::decode_problem};
 
 /// A clock offset from this many seconds is a warning.
 const CLOCK_WARNING_SECS: u64 = 10;
@@ -35,7 +35,12 @@ pub(super) fn check(inputs: &Inputs, state: &State, findings: &mut Vec<Finding>)
         };
         let (name, mut found) = (state.node_label(node), Vec::new());
         if let Some(report) = report.filter(|_| node.id != inputs.local.node_id) {
-            found.extend(reported(&name, report));
+            found.extend(
+                report
+                    .problems
+                    .iter()
+                    .filter_map(|it| decode_problem(&name, it)),
+            );
             found.extend(expirations::api_certificate(inputs, report, &name));
         }
         let is_explained = has(Code::EngineUnavailable) || has(Code::EngineLiveRestore);
@@ -46,16 +51,6 @@ pub(super) fn check(inputs: &Inputs, state: &State, findings: &mut Vec<Finding>)
         findings.extend(found.into_iter().map(|it| it.about(node_subject(node))));
     }
     findings.extend(versions(state));
-}
-
-/// A node chooses the text of its report, so nothing in that text becomes a command.
-fn reported(name: &str, report: &NodeReport) -> impl Iterator<Item = Finding> {
-    report.problems.iter().filter_map(move |problem| {
-        let code = Code::from_name(&problem.code);
-        let mut found = finding(code, format!("node {name} reports: {}", problem.message));
-        found.severity = Severity::from_name(&problem.severity).unwrap_or(found.severity);
-        is_about_reporter(code).then_some(found)
-    })
 }
 
 fn engine(node: &Node, name: &str) -> Option<Finding> {

@@ -1,5 +1,6 @@
 //! Tests the findings that are too expensive to produce with real processes, and who sees what.
 
+mod advice;
 mod volumes;
 mod watch;
 
@@ -12,7 +13,7 @@ use waxseal_api_types::{
     findings::{Finding, Severity},
 };
 use waxseal_cluster::{
-    AffectedManager, ManagerProblem, Watchlist,
+    Watchlist,
     access::{Grant, Scope},
     identity,
     objects::{
@@ -20,10 +21,11 @@ use waxseal_cluster::{
         container_problem::Kind, refresh_report::Outcome, update_status,
     },
     plan::{Place, build_task},
+    problem::{Attempt, Cause, EngineFailure, Instruction, Obstacle},
     timestamp,
 };
 
-use super::{Inputs, Reach, Reports, Request, diagnose, manager_warning};
+use super::{Inputs, Reach, Reports, Request, diagnose};
 use crate::{
     cluster::{ManagerGroup, NodeControl},
     testing::{Client, FakeCluster},
@@ -56,10 +58,10 @@ impl World {
         }
     }
 
-    /// Sets the leader's own warnings.
-    fn warn(&self, codes: &[Code]) {
-        let warnings = codes.iter().map(|code| code.warning(TEXT)).collect();
-        self.cluster.set_local(|local| local.warnings = warnings);
+    /// Sets the leader's own problems.
+    fn warn(&self, causes: &[Cause]) {
+        let problems = causes.iter().map(|it| it.clone().problem(TEXT)).collect();
+        self.cluster.set_local(|local| local.problems = problems);
     }
 
     fn findings(&self, grant: Grant) -> Vec<Finding> {
@@ -119,18 +121,29 @@ impl World {
 #[tokio::test]
 async fn a_problem_on_a_host_is_found_until_its_node_stops_reporting_it() {
     let mut world = World::new().await;
-    for (name, code) in [
+    for (name, cause) in [
         (
             "engine_authorization_bypassed",
-            Code::EngineAuthorizationBypassed,
+            Some(Cause::EngineAuthorizationBypassed),
         ),
-        ("engine_live_restore", Code::EngineLiveRestore),
-        ("identity_mount_unlabeled", Code::IdentityMountUnlabeled),
-        ("overlay_ports_closed", Code::OverlayPortsClosed),
-        ("memory_unprotected", Code::MemoryUnprotected),
-        ("instruction_ignored", Code::InstructionIgnored),
-        ("code_from_a_newer_version", Code::Unknown),
+        (
+            "engine_live_restore",
+            Some(Cause::Engine(EngineFailure::LiveRestore)),
+        ),
+        (
+            "identity_mount_unlabeled",
+            Some(Cause::IdentityMountUnlabeled),
+        ),
+        ("overlay_ports_closed", Some(Cause::OverlayPortsClosed)),
+        ("memory_unprotected", Some(Cause::MemoryUnprotected)),
+        (
+            "instruction_ignored",
+            Some(Cause::Ignored(Instruction::Root)),
+        ),
+        ("code_from_a_newer_version", None),
     ] {
+        let code = Code::from_name(name);
+        assert_eq!(code == Code::Unknown, cause.is_none(), "{name}");
         world.reported = vec![name.to_owned()];
         let found = world.find(code).expect(name);
         assert_eq!(found.subject.id, world.worker);
@@ -138,7 +151,8 @@ async fn a_problem_on_a_host_is_found_until_its_node_stops_reporting_it() {
         world.reported.clear();
         assert!(world.find(code).is_none(), "{name}");
 
-        world.warn(&[code]);
+        let Some(cause) = cause else { continue };
+        world.warn(&[cause]);
         assert_eq!(world.find(code).expect(name).subject.name, "leader");
         world.warn(&[]);
         assert!(world.find(code).is_none(), "{name}");
@@ -164,20 +178,14 @@ async fn a_worker_that_is_down_since_a_recovery_may_need_to_rejoin() {
 #[tokio::test]
 async fn each_manager_with_a_full_disk_has_its_own_finding() {
     let world = World::new().await;
-    let other = |node_id: &str| AffectedManager::Other {
-        name: node_id.to_owned(),
-        node_id: node_id.to_owned(),
+    let full = || Cause::LogDiskFull.problem("a disk is full");
+    let other = |id: &str| {
+        Cause::LogDiskFull
+            .problem(format!("{id} is full"))
+            .about(id)
     };
-    let managers = [AffectedManager::This, other(&world.worker), other("new")];
-    let warnings = managers.map(|manager| {
-        manager_warning(&ManagerProblem::DiskFull {
-            manager,
-            others_can_write: true,
-        })
-    });
-    world
-        .cluster
-        .set_local(|node| node.warnings = warnings.into());
+    let problems = vec![full(), other(&world.worker), other("new")];
+    world.cluster.set_local(|node| node.problems = problems);
     let mut findings = world.findings(Grant::ADMIN);
     findings.retain(|finding| finding.code == Code::RaftDiskFull);
     let names = Vec::from_iter(findings.iter().map(|finding| finding.subject.name.as_str()));
@@ -188,17 +196,17 @@ async fn each_manager_with_a_full_disk_has_its_own_finding() {
 #[tokio::test]
 async fn another_full_disk_does_not_hide_a_full_raft_log() {
     let world = World::new().await;
-    world.warn(&[Code::LowDiskSpace]);
+    world.warn(&[Cause::LowDiskSpace]);
     let expected = world.findings(Grant::ADMIN).len();
-    let full = Code::RaftDiskFull.warning("the Raft log is full");
-    world.cluster.set_local(|node| node.warnings.push(full));
+    let full = Cause::LogDiskFull.problem("the Raft log is full");
+    world.cluster.set_local(|node| node.problems.push(full));
     assert_eq!(world.findings(Grant::ADMIN).len(), expected + 1);
 }
 
 #[tokio::test]
 async fn a_full_ingress_network_is_found_until_the_manager_stops_warning() {
     let world = World::new().await;
-    world.warn(&[Code::IngressNetworkFull]);
+    world.warn(&[Cause::IngressFull]);
     let found = world.find(Code::IngressNetworkFull).unwrap();
     assert_eq!(found.subject.kind, "cluster");
     assert_eq!(found.severity, Severity::Critical);
@@ -285,7 +293,16 @@ async fn a_viewer_of_one_stack_sees_neither_other_stacks_nor_text_from_nodes() {
     // Viewers may see findings with the first code, but not a node's text for it.
     let codes = [Code::EngineUnavailable, Code::LowDiskSpace];
     world.reported = codes.map(Code::name).into();
-    world.warn(&[codes[0], codes[1], Code::NoSession]);
+    let session = Cause::Link {
+        attempt: Attempt::Session,
+        obstacle: Obstacle::Other,
+        is_manager: true,
+    };
+    world.warn(&[
+        Cause::Engine(EngineFailure::Unavailable),
+        Cause::LowDiskSpace,
+        session,
+    ]);
 
     let all = serde_json::to_string(&world.findings(Grant::ADMIN)).unwrap();
     for part in ["bank_web", "bank_key", "worker reports", TEXT] {

@@ -31,7 +31,7 @@ const PLENTY_OF_TIME: Duration = Duration::WEEK;
 
 /// Returns the severity of a failed renewal that is being retried. `left` is the time until the
 /// certificate or token expires.
-pub fn retry_severity(left: Duration, lifetime: Duration) -> Severity {
+pub(crate) fn retry_severity(left: Duration, lifetime: Duration) -> Severity {
     if left >= PLENTY_OF_TIME {
         Severity::Notice
     } else if left >= Duration::DAY.min(lifetime / 4) {

@@ -85,7 +85,7 @@ pub(super) fn local(swarm: &Value) -> LocalNode {
         node_id: text(&swarm["NodeID"]),
         node_addr: text(&swarm["NodeAddr"]),
         control_available: swarm["ControlAvailable"] == true,
-        is_rejected: false,
+
         entering: false,
         error: text(&swarm["Error"]),
         engine: None,
@@ -95,8 +95,7 @@ pub(super) fn local(swarm: &Value) -> LocalNode {
             .flatten()
             .map(|manager| (text(&manager["NodeID"]), text(&manager["Addr"])))
             .collect(),
-        warnings: Vec::new(),
-        situation: None,
+        problems: Vec::new(),
     }
 }
 

@@ -10,7 +10,7 @@ use waxseal_api_types::{Warning, status::Health};
 
 use crate::{
     cluster::{ClusterError, LocalNode, LocalNodeState, NodeControl},
-    health::{Reach, Request, check_due},
+    health::{Reach, Request, check_due, local_warnings},
     http::{
         error::{ApiError, LOCKED, Problem, problem},
         respond,
@@ -52,8 +52,8 @@ impl Cause {
 async fn healthz(State(api): State<ApiState>) -> Result<Response, Problem> {
     let request = Request::new(Reach::Local);
     let findings = check_due(&*api.node, &*api.store, &request, &api.watchlist).await;
-    let mut local = api.node.local();
-    let warnings = std::mem::take(&mut local.warnings);
+    let local = api.node.local();
+    let warnings = local_warnings(&*api.node, &local);
     let mut health = Health {
         state: "healthy".to_owned(),
         detail: String::new(),

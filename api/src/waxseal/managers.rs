@@ -98,13 +98,14 @@ async fn list(State(api): State<ApiState>) -> Result<Response, Problem> {
             }
         })
         .collect();
+    let warnings = Vec::from_iter(group.problems.iter().filter_map(crate::health::warning));
     Ok(respond::ok(&Managers {
         leader: group.leader,
         quorum,
         lag: group.lag,
         managers,
-        warnings: Warning::messages(&group.warnings),
-        warning_details: group.warnings,
+        warnings: Warning::messages(&warnings),
+        warning_details: warnings,
     })?)
 }
 

@@ -15,10 +15,10 @@ use waxseal_cluster::{
         command::Op,
     },
     timestamp,
-    trust::absence::status_message,
 };
 
 use crate::{
+    health::status_message,
     http::{
         error::{ApiError, Code, Problem},
         extract::{Caller, Id},

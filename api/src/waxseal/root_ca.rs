@@ -91,7 +91,8 @@ fn status_of(state: &waxseal_cluster::State, now: OffsetDateTime) -> Option<Root
         .filter_map(|member| state.node(member.node_id))
         .map(|node| {
             let error = node.certificate().status().err.clone();
-            let step = lockout(state, node, now).and_then(|it| it.step);
+            let step = lockout(state, node, now)
+                .and_then(|it| crate::health::lockout_step(node, it.way_back));
             (waxseal_cluster::hostname(node).to_owned(), error, step)
         })
         .collect();
@@ -231,7 +232,7 @@ fn ca_certificate(ca: &ClusterCa, now: OffsetDateTime) -> CaCertificate {
         kind: ca.validity.kind.name().to_owned(),
         subject: ca.validity.subject.clone(),
         expires_at: time_text(ca.validity.not_after),
-        warning: ca.warning(now),
+        warning: ca.problem(now).as_ref().map(crate::health::with_fix),
     }
 }
 

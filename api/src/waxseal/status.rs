@@ -21,7 +21,7 @@ use waxseal_cluster::{
 use crate::{
     cluster::{LocalNode, LocalNodeState},
     docker::system::VERSION,
-    health::{Reach, Request, check, finding, next_steps},
+    health::{Reach, Request, check, local_warnings, next_steps},
     http::{
         error::{LOCKED, Problem},
         extract::Caller,
@@ -89,8 +89,9 @@ async fn status(State(api): State<ApiState>) -> Result<Response, Problem> {
         });
         status
     });
-    let urgent = URGENT.into_iter().filter(|it| local.has_warning(*it));
-    let mut next: Vec<_> = urgent.map(|it| finding(it, "").fix).chain(steps).collect();
+    let warnings = local_warnings(&*api.node, &local);
+    let fix = |code| Some(warnings.iter().find(|it| it.code == code)?.fix.clone());
+    let mut next: Vec<_> = URGENT.into_iter().filter_map(fix).chain(steps).collect();
     let shares = api.node.collected_shares();
     if shares.is_some() {
         next.insert(
@@ -111,6 +112,7 @@ async fn status(State(api): State<ApiState>) -> Result<Response, Problem> {
     next.extend(others.map(|warning| warning.message.clone()));
     let some = |text: String| (!text.is_empty()).then_some(text);
     let (role, unlocking) = (role(&local), local.is_unlocking());
+    let error = local.cause_of_error().to_owned();
     let managers = local.remote_managers.into_iter();
     let mut managers = Vec::from_iter(managers.map(|(node_id, addr)| ManagerAddress {
         node_id,
@@ -130,7 +132,7 @@ async fn status(State(api): State<ApiState>) -> Result<Response, Problem> {
         version: VERSION.to_owned(),
         data_root: api.node.daemon().data_root,
         state: local.state.to_json(),
-        error: local.error,
+        error,
         node_id: some(local.node_id),
         node_addr: some(local.node_addr),
         role,
@@ -145,8 +147,8 @@ async fn status(State(api): State<ApiState>) -> Result<Response, Problem> {
             collected: shares.collected,
             threshold: shares.threshold,
         }),
-        warnings: Warning::messages(&local.warnings),
-        warning_details: local.warnings,
+        warnings: Warning::messages(&warnings),
+        warning_details: warnings,
         next,
         concerns,
         findings: summary,
@@ -211,6 +213,8 @@ mod tests {
     use serde_json::json;
     use waxseal_cluster::objects::NodeState;
 
+    use waxseal_cluster::problem::{Cause, UnlockFailure};
+
     use super::*;
     use crate::testing::{Client, FakeCluster};
 
@@ -226,12 +230,13 @@ mod tests {
                 .unwrap();
             node.status.as_mut().unwrap().set_state(NodeState::Down);
         });
-        cluster.set_local(|local| local.warnings = vec![WarningCode::Tls12Allowed.warning("old")]);
+        cluster.set_local(|local| local.problems = vec![Cause::Tls12Allowed.problem("old")]);
+        let fix = crate::health::fix(&Cause::Tls12Allowed);
         let client = Client::of(&cluster);
         for path in ["/waxseal/v1/status", "/waxseal/v1/healthz"] {
             let body = client.get(path).await.json();
-            assert_eq!(body["warnings"], json!(["old"]), "{path}");
-            let coded = json!([{"code": "tls12_allowed", "message": "old"}]);
+            assert_eq!(body["warnings"], json!([format!("old; {fix}")]), "{path}");
+            let coded = json!([{"code": "tls12_allowed", "message": "old", "fix": fix}]);
             assert_eq!(body["warning_details"], coded, "{path}");
         }
         cluster.set_group(crate::ManagerGroup {
@@ -255,10 +260,11 @@ mod tests {
         ] {
             cluster.set_local(|local| {
                 local.state = LocalNodeState::Locked;
-                local.situation = Some(crate::health::Situation::LockedManager { managers });
+                local.problems = vec![Cause::Locked { managers }.into()];
                 local.unlock_methods = vec![crate::cluster::UnlockMethodInfo {
                     method,
-                    problem: problem.map(str::to_owned),
+                    problem: problem
+                        .map(|it| Cause::UnlockMethod(UnlockFailure::Other).problem(it)),
                     ..Default::default()
                 }];
             });
@@ -278,24 +284,24 @@ mod tests {
             status["next"].to_string()
         };
         assert_eq!(next().await, "[]");
-        for (code, warning, step) in [
+        for (cause, text, step) in [
             (
-                WarningCode::LowDiskSpace,
+                Cause::LowDiskSpace,
                 "the disk of /var/lib/waxseal is full or almost full (4 KiB left)",
                 "free up space",
             ),
             (
-                WarningCode::RaftDiskFull,
+                Cause::LogDiskFull,
                 "the disk of this manager's Raft log is full: you cannot make changes",
                 "free up space",
             ),
             (
-                WarningCode::SplitCluster,
+                Cause::RecreatedHere,
                 "there are two swarms: one is here",
                 "decide which of the two swarms",
             ),
         ] {
-            cluster.set_local(|local| local.warnings = vec![code.warning(warning)]);
+            cluster.set_local(|local| local.problems = vec![cause.problem(text)]);
             let next = next().await;
             assert!(next.starts_with(&format!("[\"{step}")), "{next}");
         }

@@ -173,9 +173,10 @@ async fn dismiss(State(api): State<ApiState>, Caller(actor): Caller) -> Result<R
 }
 
 async fn warnings(State(api): State<ApiState>) -> Result<Response, Problem> {
-    let warnings = api
-        .read(waxseal_cluster::trust::unlock_key::warnings)
+    let problems = api
+        .read(waxseal_cluster::trust::unlock_key::problems)
         .await?;
+    let warnings = Vec::from_iter(problems.iter().map(crate::health::with_fix));
     Ok(respond::ok(&warnings)?)
 }
 

@@ -10,7 +10,7 @@ use waxseal_autolock::FormatError;
 #[non_exhaustive]
 pub enum StoreError {
     /// A disk operation failed.
-    #[error("{}; check the disk and its free space, then restart the daemon", self.problem())]
+    #[error("cannot {action} {}", file.display())]
     Io {
         /// Path of the affected file.
         file: PathBuf,
@@ -21,9 +21,7 @@ pub enum StoreError {
     },
     /// The data on disk differs from what was written.
     #[error(
-        "{}; restore the directory from a backup, or add --recover-log to the daemon's flags for \
-         one start, which opens the intact part of the log and reports its last entry",
-        self.problem()
+        "{} is corrupt at offset {offset} ({what})", file.display()
     )]
     Corrupt {
         /// Path of the corrupt file.
@@ -34,7 +32,10 @@ pub enum StoreError {
         what: String,
     },
     /// The file was written by a newer version of Waxseal.
-    #[error("{}; run a newer version of Waxseal", self.problem())]
+    #[error(
+        "{} uses format version {version}, but this binary only supports up to version {supported}",
+        file.display()
+    )]
     TooNew {
         /// Path of the file.
         file: PathBuf,
@@ -44,22 +45,13 @@ pub enum StoreError {
         supported: u32,
     },
     /// The file belongs to a different cluster, node, or Raft membership.
-    #[error("{}; restore the directory that matches this node's key file", self.problem())]
+    #[error("{} was written by a different cluster or node", file.display())]
     Foreign {
         /// Path of the file.
         file: PathBuf,
     },
     /// The file is encrypted with a key that isn't in the key file.
-    #[error(
-        "{}; restore the key file and the log from the same backup{}",
-        self.problem(),
-        if file.extension().is_some_and(|name| name == "seg") {
-            "; alternatively, if the daemon stopped during a key rotation, add --recover-log to \
-             its flags for one start"
-        } else {
-            ""
-        }
-    )]
+    #[error("{} is encrypted with key {dek_id}, which is not in the key file", file.display())]
     UnknownKey {
         /// Path of the file.
         file: PathBuf,
@@ -67,11 +59,11 @@ pub enum StoreError {
         dek_id: String,
     },
     /// An earlier write failed, so the log rejects further writes.
-    #[error("{}; check the disk, then restart the daemon", self.problem())]
+    #[error("the Raft log stopped after a failed write")]
     Stopped,
     /// There isn't enough disk space for the next log segment. Nothing was changed.
     #[error(
-        "not enough disk space for {}; free up space on its file system and the manager will retry",
+        "not enough disk space for {}",
         file.display()
     )]
     NoSpace {
@@ -79,7 +71,7 @@ pub enum StoreError {
         file: PathBuf,
     },
     /// The system's random number generator failed.
-    #[error("the system's random number generator failed; restart the daemon")]
+    #[error("the system's random number generator failed")]
     Random,
     /// A command exceeds the log's size limit.
     #[error(
@@ -135,38 +127,6 @@ impl StoreError {
         }
     }
 
-    /// Returns the message without advice about the log's files, which is meant for a manager that
-    /// can't start. Other errors keep their full message.
-    pub fn problem(&self) -> String {
-        match self {
-            Self::Io { file, action, .. } => format!("cannot {action} {}", file.display()),
-            Self::Corrupt { file, offset, what } => {
-                format!("{} is corrupt at offset {offset} ({what})", file.display())
-            }
-            Self::TooNew {
-                file,
-                version,
-                supported,
-            } => format!(
-                "{} uses format version {version}, but this binary only supports up to version \
-                 {supported}",
-                file.display()
-            ),
-            Self::Foreign { file } => {
-                format!(
-                    "{} was written by a different cluster or node",
-                    file.display()
-                )
-            }
-            Self::UnknownKey { file, dek_id } => format!(
-                "{} is encrypted with key {dek_id}, which is not in the key file",
-                file.display()
-            ),
-            Self::Stopped => "the Raft log stopped after a failed write".to_owned(),
-            Self::NoSpace { .. } | Self::Random | Self::TooLarge { .. } => self.to_string(),
-        }
-    }
-
     /// Returns whether the error was caused by a full disk or an exceeded quota.
     pub fn is_full(&self) -> bool {
         match self {
@@ -185,7 +145,7 @@ impl StoreError {
 #[non_exhaustive]
 pub enum LogFull {
     /// There isn't enough disk space for the next segment.
-    #[error("no space left on the Raft log's disk; free up some space (reads still work)")]
+    #[error("no space left on the Raft log's disk, but reads still work")]
     NoSpace,
     /// The command exceeds the log's size limit.
     #[error(
@@ -199,9 +159,7 @@ pub enum LogFull {
         limit: usize,
     },
     /// The next segment can't be allocated, even though the disk isn't full.
-    #[error(
-        "cannot create a file on the Raft log's disk ({reason}); check the disk (reads still work)"
-    )]
+    #[error("cannot create a file on the Raft log's disk ({reason}), but reads still work")]
     Unwritable {
         /// The error message from the operating system.
         reason: String,
@@ -217,25 +175,13 @@ pub enum LogFull {
         file: PathBuf,
     },
     /// An earlier write failed, or the log is closed.
-    #[error("the Raft log stopped after a failed write; check the disk, then restart the daemon")]
+    #[error("the Raft log stopped after a failed write")]
     Stopped,
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn the_problem_keeps_a_semicolon_in_a_path_and_omits_the_advice() {
-        let error = StoreError::corrupt(Path::new("/a; b"), 7, "bad tag");
-        let problem = "/a; b is corrupt at offset 7 (bad tag)";
-        assert_eq!(error.problem(), problem);
-        assert!(
-            error
-                .to_string()
-                .starts_with(&format!("{problem}; restore"))
-        );
-    }
 
     #[test]
     fn an_exceeded_quota_counts_as_a_full_disk_but_other_errors_do_not() {

@@ -92,7 +92,7 @@ impl RaftKeys {
 #[non_exhaustive]
 pub enum OpenError {
     /// The file is sealed, but no unlock key was given.
-    #[error("the key file is locked; unlock it with `docker swarm unlock`")]
+    #[error("the key file is locked")]
     Locked(KeyFileHeader),
     /// The file was sealed with a different key.
     #[error(
@@ -109,10 +109,7 @@ pub enum OpenError {
     )]
     NotSealed(KeyFileHeader),
     /// The file is corrupt.
-    #[error(
-        "the key file is corrupt ({what}); restore it from a backup, which can be older than the \
-         log as long as the unlock key hasn't changed since"
-    )]
+    #[error("the key file is corrupt ({what})")]
     Damaged {
         /// Description of the problem.
         what: &'static str,
@@ -120,7 +117,7 @@ pub enum OpenError {
     /// The file was written by a newer version of Waxseal.
     #[error(
         "the key file uses format version {version}, but this binary only supports up to version \
-         {supported}; run a newer version of Waxseal"
+         {supported}"
     )]
     TooNew {
         /// The file's format version.

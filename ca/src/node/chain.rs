@@ -112,8 +112,7 @@ pub enum ChainError {
     Identity(#[from] IdentityError),
     /// A certificate is not valid yet; see [`crate::describe_validity_skew`].
     #[error(
-        "a certificate is not valid before {}, but the time on this host is {}; check the clocks \
-         on both hosts",
+        "a certificate is not valid before {}, but the time on this host is {}",
         time_text(*not_before), time_text(*now)
     )]
     NotValidYet {
@@ -124,8 +123,7 @@ pub enum ChainError {
     },
     /// The leaf has expired.
     #[error(
-        "the node certificate is not valid after {}, and the time on this host is {}; renew it, \
-         or check the clocks on both hosts",
+        "the node certificate is not valid after {}, and the time on this host is {}",
         time_text(*not_after), time_text(*now)
     )]
     Expired {
@@ -144,8 +142,7 @@ pub enum ChainError {
     },
     /// No root in the bundle is valid yet.
     #[error(
-        "none of the cluster's root certificates is valid at {}; check the clocks on your hosts, \
-         or rotate the root with `docker swarm ca --rotate`",
+        "none of the cluster's root certificates is valid at {}",
         time_text(*now)
     )]
     NoValidRoot {
@@ -186,10 +183,7 @@ pub enum ChainError {
     )]
     ForeignIssuer,
     /// The root cross-signed the issuer, but the issuer's certificates are no longer accepted.
-    #[error(
-        "the certificate was issued by a root that the cluster no longer accepts; renew it, or \
-         run `docker swarm leave --force` on that node and join again"
-    )]
+    #[error("the certificate was issued by a root that the cluster no longer accepts")]
     FormerIssuer,
     /// The cluster issued the leaf's serial number for a different key.
     #[error(
@@ -221,10 +215,7 @@ pub enum CredentialsError {
     #[error(transparent)]
     Chain(#[from] ChainError),
     /// The leaf is for a different key.
-    #[error(
-        "the certificate does not match this node's private key; restore a matching certificate \
-         and key"
-    )]
+    #[error("the certificate does not match this node's private key")]
     KeyMismatch,
     /// rustls does not support the key.
     #[error("the private key cannot be used for TLS; restore the key file from a backup")]

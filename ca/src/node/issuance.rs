@@ -126,31 +126,19 @@ pub enum IssuanceRefusal {
     #[error(transparent)]
     Csr(#[from] CsrError),
     /// The caller's certificate belongs to a different cluster.
-    #[error(
-        "the caller's certificate belongs to a different cluster; run `docker swarm leave` on \
-         that node, then join with a token from this cluster"
-    )]
+    #[error("the caller's certificate belongs to a different cluster")]
     OtherCluster,
     /// The caller's certificate isn't currently valid.
-    #[error(
-        "the caller's certificate is expired or not yet valid; check the clocks on both hosts, or \
-         run `docker swarm leave` on that node and join again"
-    )]
+    #[error("the caller's certificate is expired or not yet valid")]
     CertificateNotValid,
     /// The node was removed.
-    #[error(
-        "node {node_id} was removed from swarm; run `docker swarm leave` on that node, then use a \
-         token to join it as a new node"
-    )]
+    #[error("node {node_id} was removed from swarm")]
     NodeRemoved {
         /// The node ID.
         node_id: String,
     },
     /// The node is not in the table.
-    #[error(
-        "node {node_id} not found when attempting to renew certificate; run `docker swarm leave` \
-         on that node, then join again"
-    )]
+    #[error("node {node_id} not found when attempting to renew certificate")]
     UnknownNode {
         /// The node ID.
         node_id: String,

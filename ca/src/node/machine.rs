@@ -34,10 +34,7 @@ pub struct MachineStatement<'a> {
 #[non_exhaustive]
 pub enum MachineProofError {
     /// The clocks are too far apart.
-    #[error(
-        "the clocks on this machine and the manager differ by more than 5 minutes; synchronize \
-         them"
-    )]
+    #[error("the clocks on this machine and the manager differ by more than 5 minutes")]
     Time,
     /// The proof was signed by a different key or for a different connection.
     #[error("the machine's proof is not valid for this connection")]

@@ -327,7 +327,7 @@ pub enum ReclaimRefusal {
     /// The clocks are too far apart.
     #[error(
         "this node's clock is {} {} the manager's ({} on this node, {} on the manager), but the \
-         maximum difference is 5 min; correct whichever clock is wrong",
+         maximum difference is 5 min",
         format_skew_duration(*ahead), if ahead.is_negative() { "behind" } else { "ahead of" },
         time_text(*there), time_text(*there - *ahead)
     )]
@@ -341,22 +341,15 @@ pub enum ReclaimRefusal {
     #[error("the node's previous certificate cannot be used: {0}")]
     Certificate(#[from] IdentityError),
     /// The certificate belongs to a different cluster.
-    #[error(
-        "the node's previous certificate belongs to a different cluster; run `docker swarm leave \
-         --force` on the node, then join with a token from this cluster"
-    )]
+    #[error("the node's previous certificate belongs to a different cluster")]
     OtherCluster,
     /// The issuer isn't one of this cluster's current or previous CAs.
-    #[error(
-        "the node's previous certificate was not issued by this cluster; run `waxseal node rejoin` \
-         on a worker, or run `docker swarm leave --force` on a manager and join again"
-    )]
+    #[error("the node's previous certificate was not issued by this cluster")]
     UnknownIssuer,
     /// The issuer's key is compromised.
     #[error(
         "the node's previous certificate cannot be trusted because its CA was marked as \
-         compromised; run `waxseal node rejoin` on a worker, or run `docker swarm leave --force` \
-         on a manager and join again"
+         compromised"
     )]
     CompromisedIssuer,
     /// The signature was made with a different key or for a different connection or request.
@@ -369,10 +362,7 @@ pub enum ReclaimRefusal {
     #[error(transparent)]
     Csr(#[from] CsrError),
     /// The node was removed or never existed.
-    #[error(
-        "node {node_id} was removed from swarm; run `docker swarm leave --force` on that node, \
-         then use a token to join it as a new node"
-    )]
+    #[error("node {node_id} was removed from swarm")]
     Removed {
         /// The node ID.
         node_id: String,
@@ -384,10 +374,7 @@ pub enum ReclaimRefusal {
         node_id: String,
     },
     /// The certificate was revoked.
-    #[error(
-        "the certificate for node {node_id} was revoked; run `docker swarm leave --force` on that \
-         node, then join with a token"
-    )]
+    #[error("the certificate for node {node_id} was revoked")]
     Revoked {
         /// The node ID.
         node_id: String,
@@ -395,8 +382,7 @@ pub enum ReclaimRefusal {
     /// The certificate has been superseded, as happens with a copy or backup of the node's disk.
     #[error(
         "the certificate for node {node_id} has been replaced by a newer one, so this host may be \
-         a copy of that node; run `docker swarm leave --force` on the duplicate host, then join \
-         it with a token"
+         a copy of that node"
     )]
     PossibleClone {
         /// The node ID.

@@ -202,16 +202,12 @@ pub struct FormerRoot<'a> {
 #[non_exhaustive]
 pub enum NoRootPath {
     /// The root never belonged to this cluster, or its record was deleted.
-    #[error(
-        "this cluster has no record of the root that the node trusts; run `waxseal node rejoin` on \
-         a worker, or run `docker swarm leave --force` on a manager and join again"
-    )]
+    #[error("this cluster has no record of the root that the node trusts")]
     UnknownRoot,
     /// A cross-signed certificate on the path was deleted.
     #[error(
         "there is no path from the root that the node trusts to the cluster's current root \
-         because the old root was compromised or was replaced too long ago; run `waxseal node \
-         rejoin` on a worker, or `docker swarm leave --force` and join again"
+         because the old root was compromised or was replaced too long ago"
     )]
     Dropped,
 }

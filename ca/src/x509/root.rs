@@ -106,8 +106,7 @@ pub enum TrustError {
     },
     /// The root isn't valid yet.
     #[error(
-        "root certificate {position} is not valid before {}, but the time on this host is {}; \
-         check the clocks on your hosts",
+        "root certificate {position} is not valid before {}, but the time on this host is {}",
         time_text(*not_before), time_text(*now)
     )]
     NotValidYet {

@@ -11,6 +11,7 @@ use tokio::{sync::watch, time::timeout};
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 use tracing::warn;
 use waxseal_cluster::objects::{NodeReport, TaskStatus};
+use waxseal_cluster::problem::{Attempt, Problem};
 
 use crate::{
     context::{AgentConfig, AgentContext},
@@ -242,12 +243,15 @@ impl KnownManagers {
     /// trusted root has signed directly or indirectly.
     ///
     /// # Errors
-    /// Returns a message that describes what responded instead, or why nothing did.
-    pub fn check<'a>(&'a self, address: &'a str) -> BoxFuture<'a, Result<(), String>> {
+    /// Returns a problem that describes what responded instead, or why nothing did.
+    pub fn check<'a>(&'a self, address: &'a str) -> BoxFuture<'a, Result<(), Problem>> {
         Box::pin(async move {
             let manager = ManagerAddress::from_address(address);
             let checked = check_manager(&self.0, &manager).await;
-            checked.map_err(|error| error.to_string())
+            checked.map_err(|it| {
+                self.0
+                    .problem(Attempt::Session, it.obstacle(), it.to_string())
+            })
         })
     }
 }

@@ -16,6 +16,7 @@ use tokio::{
 };
 use waxseal_ca::{ChainError, Clock, LiveTls, Purpose, TrustBundle, chain_from_pem, verify_chain};
 use waxseal_cluster::objects::{NodeDescription, NodeReport, StatePosition};
+use waxseal_cluster::problem::{Attempt, Cause, Obstacle, Problem};
 use waxseal_engine::Gate;
 use waxseal_wire::{DialError, ManagerChannel, Unreachable, assignments::AssignedSet};
 
@@ -109,6 +110,18 @@ pub(crate) struct AgentContext {
 }
 
 impl AgentContext {
+    /// Describes a failed attempt to work with the managers.
+    pub(crate) fn problem(&self, attempt: Attempt, obstacle: Obstacle, text: String) -> Problem {
+        let identity = self.tls.identity();
+        let is_manager = identity.is_some_and(|it| it.role == waxseal_ca::Role::Manager);
+        Cause::Link {
+            attempt,
+            obstacle,
+            is_manager,
+        }
+        .problem(text)
+    }
+
     pub(crate) fn new(
         parts: AgentConfig,
         node_id: String,

@@ -34,7 +34,7 @@ pub use session::held_values::{RunningFile, forget_held_values};
 pub use session::managers::ManagerAddress;
 pub use session::node_description::{HostFacts, NodeSettings};
 pub use status::{AgentStatus, RejoinStatus, RenewalStatus, SessionStatus};
-pub use store::{IdentityStore, LocalCa, SelfIssuedChain};
+pub use store::{IdentityError, IdentityStore, LocalCa, SelfIssuedChain};
 pub use task_identity::{IdentitySummary, TaskIdentities};
 pub use tasks::generic_resources::{GenericResourceError, parse_generic_resources};
 pub use tasks::native::executor::{Execution, Executor, Found, TaskProcess};

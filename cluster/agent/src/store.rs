@@ -5,6 +5,7 @@ use std::{io, net::IpAddr, sync::Arc};
 use futures::future::BoxFuture;
 use tokio::sync::watch;
 use waxseal_ca::{Checkpoint, IssuerRules, NodeCredentials, TrustBundle, TrustFloor};
+use waxseal_cluster::problem::Obstacle;
 
 use crate::session::managers::ManagerAddress;
 
@@ -45,6 +46,25 @@ pub struct SelfIssuedChain {
     pub root_pem: Vec<u8>,
 }
 
+/// The reason that a node can't start using a new certificate, such as one for another role.
+#[derive(Debug, thiserror::Error)]
+#[error("{text}")]
+pub struct IdentityError {
+    /// What the fix depends on.
+    pub obstacle: Obstacle,
+    /// What failed.
+    pub text: String,
+}
+
+impl From<io::Error> for IdentityError {
+    fn from(error: io::Error) -> IdentityError {
+        IdentityError {
+            obstacle: Obstacle::Disk,
+            text: format!("cannot save this node's certificates: {error}"),
+        }
+    }
+}
+
 /// Stores a node's identity and its known managers.
 ///
 /// The agent uses a new identity or trust bundle only after storing it, so a restart never reverts
@@ -56,7 +76,7 @@ pub trait IdentityStore: Send + Sync {
         &'a self,
         credentials: &'a Arc<NodeCredentials>,
         trust: &'a Arc<TrustBundle>,
-    ) -> BoxFuture<'a, io::Result<()>>;
+    ) -> BoxFuture<'a, Result<(), IdentityError>>;
 
     /// Stores only the trust bundle.
     fn save_trust<'a>(&'a self, trust: &'a TrustBundle) -> BoxFuture<'a, io::Result<()>>;

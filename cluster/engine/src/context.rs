@@ -14,7 +14,10 @@ use tokio::{
 };
 use tonic::{Request, Status};
 use waxseal_ca::{JoinToken, Role};
-use waxseal_cluster::objects::{AdvertisedAddresses, ContainerProblem, Node, NodeDescription};
+use waxseal_cluster::{
+    objects::{AdvertisedAddresses, ContainerProblem, Node, NodeDescription},
+    problem::Problem,
+};
 use waxseal_wire::{
     ManagerChannel, Peer,
     assignments::AssignedSet,
@@ -152,10 +155,8 @@ pub struct EngineStatus {
     pub connected: bool,
     /// True if the engine was running this node's containers and has stopped responding.
     pub is_lost: bool,
-    /// Why the engine can't run some or all of this node's containers, and how to fix it.
-    pub problem: Option<String>,
-    /// True if the problem is the engine's `live-restore` option.
-    pub is_blocked_by_live_restore: bool,
+    /// Why the engine can't run some or all of this node's containers.
+    pub problem: Option<Problem>,
     /// True if the engine confines its containers with SELinux, as of the last check.
     pub uses_selinux: bool,
     /// True if the engine is in a swarm that Docker manages and this host isn't in a cluster.
@@ -370,13 +371,7 @@ impl GateContext {
             .send_if_modified(|status| std::mem::replace(&mut status.uses_selinux, value) != value);
     }
 
-    pub(crate) fn set_is_blocked_by_live_restore(&self, value: bool) {
-        self.status.send_if_modified(|status| {
-            std::mem::replace(&mut status.is_blocked_by_live_restore, value) != value
-        });
-    }
-
-    pub(crate) fn set_problem(&self, problem: Option<String>) {
+    pub(crate) fn set_problem(&self, problem: Option<Problem>) {
         self.status.send_if_modified(|status| {
             if status.problem == problem {
                 return false;

@@ -118,7 +118,7 @@ impl SwarmInfo {
         self.is_degraded.then_some(
             "this host's Docker Engine can't start tasks on new or existing overlay networks, \
              because its swarm component restarted after an error. Running containers aren't \
-             affected. Drain this node, and restart the engine",
+             affected",
         )
     }
 }

@@ -67,7 +67,7 @@ pub use crate::{
         Info as EngineInfo, SwarmInfo as EngineSwarm, TaskContainer,
     },
     logs::LogStream,
-    membership::LIVE_RESTORE_WARNING,
+    membership::live_restore_problem,
     record::GateStore,
     release::{Certify, Release, Renewal},
 };

@@ -10,20 +10,14 @@ use std::{
 use tokio::time::sleep;
 use waxseal_cluster::{
     plan::{PLUGIN_ISOLATED, PLUGIN_NO_OVERLAY},
-    shell_word,
+    problem::{Cause, EngineFailure, Problem},
 };
 
 use crate::{
     addresses::EngineAddresses,
     context::{ClusterUpdates, GateContext, Membership, OpenJoin, Wanted},
-    docker::{DockerError, DockerSocket, Join, SwarmInfo},
+    docker::{DockerSocket, Join, SwarmInfo},
 };
-
-/// The warning for an engine that has `live-restore` turned on.
-pub const LIVE_RESTORE_WARNING: &str = "this host's Docker Engine can't join a cluster, or restart \
-    as a member, while live-restore is on; if dockerd has the --live-restore flag, remove it and restart the \
-    engine; otherwise, set \"live-restore\" to false in its daemon.json, and run `systemctl reload \
-    docker`";
 
 /// Interval between checks while the engine is in the desired state.
 const INTERVAL: Duration = Duration::from_secs(30);
@@ -55,7 +49,7 @@ enum Step {
 enum StepOutcome {
     /// The engine is in the desired state. `limit` describes anything that doesn't work.
     Reached {
-        limit: Option<String>,
+        limit: Option<Problem>,
     },
     OnItsWay,
     /// While `live-restore` is on, the engine refuses to join, or to start if it has already
@@ -69,8 +63,7 @@ pub(crate) async fn keep(context: Arc<GateContext>, docker: DockerSocket) {
     loop {
         wanted.mark_unchanged();
         let outcome = step(&context, &docker).await;
-        let is_blocked = matches!(outcome, Ok(StepOutcome::BlockedByLiveRestore));
-        context.set_is_blocked_by_live_restore(is_blocked);
+
         let pause = match outcome {
             Ok(StepOutcome::Reached { limit }) => {
                 context.set_problem(limit);
@@ -78,7 +71,7 @@ pub(crate) async fn keep(context: Arc<GateContext>, docker: DockerSocket) {
             }
             Ok(StepOutcome::OnItsWay) => RETRY_INTERVAL,
             Ok(StepOutcome::BlockedByLiveRestore) => {
-                context.set_problem(Some(LIVE_RESTORE_WARNING.to_owned()));
+                context.set_problem(Some(live_restore_problem()));
                 RETRY_INTERVAL
             }
             Err(problem) => {
@@ -95,7 +88,7 @@ pub(crate) async fn keep(context: Arc<GateContext>, docker: DockerSocket) {
     }
 }
 
-async fn step(context: &GateContext, docker: &DockerSocket) -> Result<StepOutcome, String> {
+async fn step(context: &GateContext, docker: &DockerSocket) -> Result<StepOutcome, Problem> {
     let wanted = context.wanted.borrow().clone();
     if wanted == Wanted::Unknown {
         return Ok(StepOutcome::Reached { limit: None });
@@ -104,7 +97,7 @@ async fn step(context: &GateContext, docker: &DockerSocket) -> Result<StepOutcom
         Ok(info) => info,
         // The engine may not be up yet because it starts after the gate.
         Err(_) if context.is_starting() => return Ok(StepOutcome::OnItsWay),
-        Err(error) => return Err(unreachable(&error)),
+        Err(error) => return Err(unavailable(error.to_string())),
     };
     context.set_authorization_plugins(info.plugins.authorization.clone().unwrap_or_default());
     context.set_root_user(info.root_user());
@@ -159,7 +152,8 @@ async fn step(context: &GateContext, docker: &DockerSocket) -> Result<StepOutcom
                 context.change_record(|record| record.set_addresses(&addresses));
             }
             context.forced_move.lock().take();
-            let limit = info.swarm.degradation().map(str::to_owned).or(limitation);
+            let degraded = |text| Cause::Engine(EngineFailure::Degraded).problem(text);
+            let limit = info.swarm.degradation().map(degraded).or(limitation);
             return Ok(match limit {
                 None if info.live_restore_enabled => StepOutcome::BlockedByLiveRestore,
                 limit => StepOutcome::Reached { limit },
@@ -178,32 +172,28 @@ async fn step(context: &GateContext, docker: &DockerSocket) -> Result<StepOutcom
             if was_taken_over {
                 context.prepare_restart(data_root, &to);
             }
-            return Err(format!(
+            let socket = docker.path().display().to_string();
+            let cause = Cause::Engine(EngineFailure::PreviousAddress { socket });
+            return Err(cause.problem(format!(
                 "this host's Docker Engine will use the previous address {} for overlay networks \
-                 until it restarts. To make it join again immediately, run `docker -H {} \
-                 swarm leave --force`, which stops its service tasks",
+                 until it restarts",
                 context.previous_address(&to),
-                shell_word(format!("unix://{}", docker.path().display()))
-            ));
+            )));
         }
         Step::Join(_) if info.live_restore_enabled => return Ok(StepOutcome::BlockedByLiveRestore),
         Step::Join(membership) => join(context, docker, membership).await?,
         Step::Leave => leave(context, docker).await?,
         Step::Foreign { is_manager } => {
-            let what = if is_manager {
-                "is a manager of another swarm".to_owned()
+            let text = if is_manager {
+                "this host's Docker Engine is a manager of another swarm"
             } else {
-                format!(
-                    "is already a swarm worker on its own. If it is in this cluster, run `waxseal \
-                     engine adopt {}` on a manager to move it and its containers to this node",
-                    info.swarm.node_id
-                )
+                "this host's Docker Engine is already a swarm worker on its own"
             };
-            return Err(format!(
-                "this host's Docker Engine {what}. To remove it from its swarm, run `docker -H \
-                 {} swarm leave --force`, which stops its service tasks",
-                shell_word(format!("unix://{}", docker.path().display()))
-            ));
+            let failure = EngineFailure::OtherSwarm {
+                socket: docker.path().display().to_string(),
+                worker_id: (!is_manager).then_some(info.swarm.node_id),
+            };
+            return Err(Cause::Engine(failure).problem(text));
         }
     }
     Ok(StepOutcome::OnItsWay)
@@ -235,23 +225,29 @@ fn next_step(swarm: &SwarmInfo, wanted: &Wanted, gate: &str, known_id: &str) -> 
     }
 }
 
-/// Returns a warning if this engine version can't run overlay networks at this address.
-fn version_limitation(version: &str, address: IpAddr) -> Option<String> {
+/// Returns a problem if this engine version can't run overlay networks at this address.
+fn version_limitation(version: &str, address: IpAddr) -> Option<Problem> {
     let major: u32 = version.split('.').next()?.parse().ok()?;
     let is_old = address.is_ipv6() && major < OVERLAY_OVER_IPV6;
     is_old.then(|| {
-        format!(
+        Cause::Engine(EngineFailure::NoIpv6 {
+            needed: OVERLAY_OVER_IPV6,
+        })
+        .problem(format!(
             "overlay networks cannot reach other hosts because Docker Engine {version} connects \
-             hosts only over IPv4. Upgrade to Docker Engine {OVERLAY_OVER_IPV6} or later, or join \
-             this host with an IPv4 address"
-        )
+             hosts only over IPv4"
+        ))
     })
 }
 
-async fn leave(context: &GateContext, docker: &DockerSocket) -> Result<(), String> {
+async fn leave(context: &GateContext, docker: &DockerSocket) -> Result<(), Problem> {
     tracing::info!("this host's Docker Engine is leaving the swarm, which stops its service tasks");
     let left = docker.leave().await;
-    left.map_err(|error| format!("this host's Docker Engine failed to leave the swarm: {error}"))?;
+    left.map_err(|error| {
+        unavailable(format!(
+            "this host's Docker Engine failed to leave the swarm: {error}"
+        ))
+    })?;
     context.forget_engine();
     Ok(())
 }
@@ -260,16 +256,13 @@ async fn join(
     context: &GateContext,
     docker: &DockerSocket,
     membership: Membership,
-) -> Result<(), String> {
+) -> Result<(), Problem> {
     let Some(addresses) = membership.addresses else {
-        return Err(
-            "this host's Docker Engine can't join until this node has an address for it; \
-                    see `waxseal node address`"
-                .to_owned(),
-        );
+        let text = "this host's Docker Engine can't join until this node has an address for it";
+        return Err(Cause::Engine(EngineFailure::NoAddress).problem(text));
     };
     let token = context.certificates.new_token();
-    let token = token.map_err(|_| "the system's random number generator failed".to_owned())?;
+    let token = token.map_err(|_| unavailable("the system's random number generator failed"))?;
     let text = zeroize::Zeroizing::new(token.expose_text().to_owned());
     // The engine opens its session before the join call returns.
     context.change_record(|record| {
@@ -298,11 +291,20 @@ async fn join(
         context.joining.lock().take();
         tracing::info!("this host's Docker Engine is now running this node's containers");
     }
-    joined.map_err(|error| format!("this host's Docker Engine failed to join: {error}"))
+    joined
+        .map_err(|error| unavailable(format!("this host's Docker Engine failed to join: {error}")))
 }
 
-fn unreachable(error: &DockerError) -> String {
-    format!("{error}; start it, or check `journalctl -u docker`")
+fn unavailable(text: impl Into<String>) -> Problem {
+    Cause::Engine(EngineFailure::Unavailable).problem(text)
+}
+
+/// Returns the problem of an engine that has `live-restore` turned on.
+pub fn live_restore_problem() -> Problem {
+    Cause::Engine(EngineFailure::LiveRestore).problem(
+        "this host's Docker Engine can't join a cluster, or restart as a member, while \
+         live-restore is on",
+    )
 }
 
 impl GateContext {
@@ -405,7 +407,10 @@ mod tests {
     fn old_engines_connect_hosts_over_ipv4_only() {
         let (old, new) = (IpAddr::from([192, 0, 2, 1]), "2001:db8::1".parse().unwrap());
         let limit = version_limitation("20.10.24+dfsg1", new).unwrap();
-        assert!(limit.contains("Docker Engine 26 or later"), "{limit}");
+        assert_eq!(
+            limit.cause,
+            Cause::Engine(EngineFailure::NoIpv6 { needed: 26 })
+        );
         for (version, address) in [("20.10.24", old), ("26.1.5", new), ("dev", new)] {
             assert_eq!(
                 version_limitation(version, address),

@@ -7,10 +7,11 @@ use std::{ops::Range, sync::Arc, time::Duration};
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use waxseal_cluster::{
-    ManagerProblem, State,
+    State,
     audit::{Stored, Tree, start_command},
     chain_text,
     objects::command::Op,
+    problem::Cause,
 };
 use waxseal_raft::{
     Failure, Lane, RaftId,
@@ -110,7 +111,9 @@ impl Replica {
         let store = Arc::clone(&self.audit);
         let done = self.monitor.blocking(move || work(&store)).await;
         let is_full = done.as_ref().is_err_and(StoreError::is_full);
-        let warning = is_full.then_some(ManagerProblem::AuditDiskFull);
+        let warning = is_full.then(|| Cause::LogDiskFull.problem(
+            "there is no disk space for this manager's audit log, so its Raft log can't be compacted",
+        ));
         self.audit.set_warning("disk", warning);
         match done {
             Ok(value) => return Some(value),
@@ -159,7 +162,10 @@ impl Replica {
             }
         }
         let (first, last) = (gap.start, gap.end - 1);
-        let warning = ManagerProblem::AuditGap { first, last };
+        let warning = Cause::AuditGap.problem(format!(
+            "this manager lacks audit records {first} to {last}, and no reachable manager could \
+             supply them"
+        ));
         self.audit.set_warning("gap", Some(warning));
         RETRY_INTERVAL
     }

@@ -7,7 +7,7 @@ use waxseal_cluster::{
     objects::NodeRole,
     trust::admission::{self, Admission, Blocker, Call, Rejection, admit, is_moving_engine},
 };
-use waxseal_wire::{Peer, Reason, Retain, unknown_node_status};
+use waxseal_wire::{Peer, Reason, Retain, unknown_node_status, with_advice};
 
 use crate::context::Core;
 
@@ -99,19 +99,25 @@ pub(crate) fn to_result(decided: Admission, peer: &NodeIdentity) -> Result<(), S
 }
 
 pub(crate) fn blocker_status(blocker: Blocker, node_id: &str) -> Status {
+    let approve = format!("run `waxseal node approve {node_id}` on a manager");
     match blocker {
-        Blocker::KeyApproval => awaits_approval(format!(
-            "the cluster has no record of this node's certificate; run `waxseal node approve \
-             {node_id}` on a manager"
-        )),
-        Blocker::Restored => awaits_approval(format!(
-            "the cluster was restored from a backup and this node is waiting for approval; run \
-             `waxseal node approve {node_id}` on a manager"
-        )),
-        Blocker::UnsavedValues => Reason::UnsavedValues.attach(Status::unavailable(
-            "a task on this node has a secret or config value that the managers have lost; run \
-             `waxseal node returns` on a manager to see how to save it",
-        )),
+        Blocker::KeyApproval => with_advice(
+            awaits_approval("the cluster has no record of this node's certificate".to_owned()),
+            &approve,
+        ),
+        Blocker::Restored => with_advice(
+            awaits_approval(
+                "the cluster was restored from a backup and this node is waiting for approval"
+                    .to_owned(),
+            ),
+            &approve,
+        ),
+        Blocker::UnsavedValues => with_advice(
+            Reason::UnsavedValues.attach(Status::unavailable(
+                "a task on this node has a secret or config value that the managers have lost",
+            )),
+            "run `waxseal node returns` on a manager to see how to save it",
+        ),
         Blocker::MovingEngine => Reason::TryAgain.attach(moving_engine(node_id)),
     }
 }
@@ -122,9 +128,9 @@ pub(crate) fn awaits_approval(message: String) -> Status {
 
 fn rejection_status(rejection: Rejection, peer: &NodeIdentity) -> Status {
     let (node_id, serial) = (&peer.node_id, peer.serial);
-    let retired = |text: &str| {
+    let retired = |text: &str, advice: &str| {
         let text = format!("certificate {serial} for node {node_id} was {text}");
-        Reason::CertificateRetired.attach(denied(&text))
+        with_advice(Reason::CertificateRetired.attach(denied(&text)), advice)
     };
     match rejection {
         Rejection::OtherCluster => denied("remote certificate not part of organization"),
@@ -133,19 +139,21 @@ fn rejection_status(rejection: Rejection, peer: &NodeIdentity) -> Status {
         }
         Rejection::UnknownNode => unknown_node_status(node_id),
         Rejection::RetiredIssuer => retired(
-            "signed by a previous issuer that is no longer accepted; run `waxseal node rejoin` on \
-             a worker, or run `docker swarm leave --force` and join again",
+            "signed by a previous issuer that is no longer accepted",
+            "run `docker swarm leave --force` on that node, then join it again",
         ),
         Rejection::ForeignSerial => denied(&format!(
             "the certificate for node {node_id} has a serial number that belongs to another node"
         )),
         Rejection::Revoked => retired(
-            "revoked; run `docker swarm leave --force` on that node, then use a token to join it \
-             as a new node",
+            "revoked",
+            "run `docker swarm leave --force` on that node, then use a token to join it as a new \
+             node",
         ),
         Rejection::Superseded => retired(
             "superseded by a newer one, so this host may be a copy or may have been restored from \
-             a backup; run `docker swarm leave --force` on it, then join it again",
+             a backup",
+            "run `docker swarm leave --force` on it, then join it again",
         ),
         Rejection::Expired => Status::unauthenticated(
             "the node certificate has expired; the node must renew it, or leave and join again",
@@ -156,12 +164,12 @@ fn rejection_status(rejection: Rejection, peer: &NodeIdentity) -> Status {
                 Role::Manager => Role::Worker,
                 Role::Worker => Role::Manager,
             };
-            Reason::RoleChanged.attach(denied(&format!(
-                "the certificate has the role {}, but the node's record has the role {}; renew the \
-                 certificate",
+            let status = Reason::RoleChanged.attach(denied(&format!(
+                "the certificate has the role {}, but the node's record has the role {}",
                 peer.role.ou(),
                 recorded.ou(),
-            )))
+            )));
+            with_advice(status, "renew the certificate")
         }
         Rejection::NotAManager => denied("only managers may make this call"),
     }

@@ -123,7 +123,7 @@ impl LeaderClock {
         (gap > FAR_AHEAD && is_recent && !self.others.was_confirmed()).then(|| {
             format!(
                 "this host's clock was {} days ahead of the last log entry when the manager \
-                 started; correct the clock, unless the host was really offline for that long",
+                 started, which is normal only if the host was offline for that long",
                 gap.whole_days()
             )
         })

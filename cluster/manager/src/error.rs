@@ -98,6 +98,8 @@ pub enum StartError {
         /// True if the manager must keep its files and retry. Either no leader was available, or a
         /// response was lost and the swarm may already rely on this manager's log.
         should_retry: bool,
+        /// True if the leader can't connect to this manager's advertised address.
+        is_unreachable: bool,
     },
     /// There is no state to recover, because this manager never received any from the others.
     #[error(
@@ -107,8 +109,7 @@ pub enum StartError {
     NothingToForce,
     /// The log was not applied in time.
     #[error(
-        "the manager did not finish applying its log within {} s; check the disk, then start it \
-         again",
+        "the manager did not finish applying its log within {} s",
         within.as_secs()
     )]
     NotCaughtUp {
@@ -182,9 +183,7 @@ pub enum RestoreError {
     #[error(transparent)]
     Store(#[from] StoreError),
     /// The content is not a valid state.
-    #[error(
-        "the latest snapshot cannot be read; start the binary that wrote it, or restore a backup"
-    )]
+    #[error("the latest snapshot cannot be read")]
     Content(#[from] Refusal),
     /// The cluster's feature level is too high.
     #[error(transparent)]
@@ -193,10 +192,7 @@ pub enum RestoreError {
 
 /// The cluster's feature level is higher than this binary's, so later entries may be unreadable.
 #[derive(Clone, Debug, thiserror::Error)]
-#[error(
-    "the cluster is at feature level {cluster}, but this binary only supports up to {binary}; \
-     start the version that the other managers were running"
-)]
+#[error("the cluster is at feature level {cluster}, but this binary only supports up to {binary}")]
 pub struct TooOld {
     /// Feature level of the cluster.
     pub cluster: u32,

@@ -33,8 +33,7 @@ enum KeyPage {
 /// Warning for kernels without `memfd_secret`. It was added in Linux 5.14 and, before 6.5, must be
 /// enabled with a boot parameter.
 const READABLE_KEY: &str = "root on this host can read the key that encrypts secrets in this manager's memory because \
-     the kernel does not provide memfd_secret; boot Linux 5.14 or later with the parameter \
-     secretmem.enable=1";
+     the kernel does not provide memfd_secret";
 
 /// An error creating a cipher.
 #[derive(Debug, thiserror::Error)]
@@ -44,10 +43,7 @@ pub enum PageCipherError {
     #[error("failed to get random bytes for the key that encrypts secrets in memory")]
     Random,
     /// A page could not be locked.
-    #[error(
-        "failed to lock a memory page for the key that encrypts secrets in memory; raise the \
-         locked-memory limit (ulimit -l) to at least 64 KiB"
-    )]
+    #[error("failed to lock a memory page for the key that encrypts secrets in memory")]
     Lock(#[source] std::io::Error),
 }
 

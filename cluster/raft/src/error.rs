@@ -26,10 +26,7 @@ pub enum Failure {
     #[error(transparent)]
     Store(Arc<StoreError>),
     /// A log entry can't be applied.
-    #[error(
-        "entry {index} of the Raft log cannot be applied; start the version that wrote it, or \
-         restore the directory from a backup"
-    )]
+    #[error("entry {index} of the Raft log cannot be applied")]
     Entry {
         /// Index of the entry.
         index: u64,
@@ -38,7 +35,7 @@ pub enum Failure {
         source: Arc<dyn Error + Send + Sync>,
     },
     /// openraft stopped because of an internal error.
-    #[error("Raft stopped ({reason}); restart the daemon")]
+    #[error("Raft stopped ({reason})")]
     Raft {
         /// The error message from openraft.
         reason: String,
@@ -65,10 +62,7 @@ pub enum MembershipError {
         within: std::time::Duration,
     },
     /// The joining manager is unreachable.
-    #[error(
-        "the manager at {addr} could not be reached from {from}: {reason}; pass --advertise-addr \
-         with an address that the other managers can reach"
-    )]
+    #[error("the manager at {addr} could not be reached from {from}: {reason}")]
     Unreachable {
         /// The address that the joining manager advertises.
         addr: String,
@@ -80,7 +74,7 @@ pub enum MembershipError {
     /// The joining manager is reachable, but one of the two managers doesn't accept the other.
     #[error(
         "the manager at {addr} is reachable, but the call from the leader at {from} was rejected: \
-         {reason}; run `waxseal doctor` on both hosts"
+         {reason}"
     )]
     Rejected {
         /// The address that the joining manager advertises.

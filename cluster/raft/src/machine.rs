@@ -325,7 +325,7 @@ mod tests {
         assert!(
             failure
                 .to_string()
-                .contains("start the version that wrote it")
+                .contains("entry 5 of the Raft log cannot be applied")
         );
     }
 }

@@ -1,6 +1,6 @@
-//! Tells the operator whether an offline node can return, and how.
+//! Predicts whether an offline node can return, and how.
 //!
-//! The advice comes from the decisions that the managers would make about the node's certificate.
+//! The prediction comes from the decisions that the managers would make about the node's certificate.
 
 use prost_types::Timestamp;
 use time::OffsetDateTime;
@@ -11,7 +11,6 @@ use waxseal_ca::{
 
 use super::{
     admission::{Admission, Call, Rejection, admit, certificate_statuses},
-    rejoin::{may_rejoin_with, pending_rejoin, possible_clone},
     rejoin_view::with_view,
     signing_ca::{SigningCa, lists_root},
 };
@@ -30,8 +29,25 @@ use crate::{
 pub struct Lockout {
     /// Why the certificate is no longer valid.
     pub reason: String,
-    /// What the operator must do, or `None` if the node will rejoin automatically.
-    pub step: Option<String>,
+    /// How the node can come back.
+    pub way_back: WayBack,
+}
+
+/// How a node with an invalid certificate can come back.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum WayBack {
+    /// It rejoins with its existing key.
+    Automatic,
+    /// It rejoins once an operator approves it.
+    Approval,
+    /// It's a worker that must rejoin with a token.
+    Token,
+    /// It must join as a new node.
+    NewNode,
+    /// It's a stock engine, which must join as a new node.
+    NewEngine,
+    /// It's a stock engine that has renewed, so it can still learn the new root for a while.
+    Reconnect,
 }
 
 /// Returns `None` if the node is connected, or if nothing is known to be wrong with its
@@ -58,87 +74,23 @@ pub fn lockout(state: &State, node: &Node, now: OffsetDateTime) -> Option<Lockou
     let reason = invalidity_reason(node, cluster, &timestamp(now))
         .or(is_retired.then(|| "it was offline when its issuer was replaced".to_owned()))?;
     let foresee = |leaf| with_view(state, None, now, |view| foresee_reclaim(leaf, view, now));
-    let id = &node.id;
-    let step = match chain.first().and_then(foresee) {
-        _ if !is_waxseal_node(node) => {
-            // An engine that has renewed can still learn the new root for a while.
-            let start = match status {
-                Some(CertificateStatus::Valid) => "start it, and if it doesn't reconnect,",
-                _ => "a Docker Engine cannot rejoin automatically, so",
-            };
-            Some(format!(
-                "{start} run `docker swarm leave` on it, join it again with the command from \
-                 `docker swarm join-token worker`, then remove this record with `docker node rm {id}`"
-            ))
+    let way_back = match chain.first().and_then(foresee) {
+        _ if !is_waxseal_node(node) && status == Some(CertificateStatus::Valid) => {
+            WayBack::Reconnect
         }
-        Some(Ok(None)) => None,
-        Some(Ok(Some(_))) => Some(format!(
-            "when it is back online, run `waxseal node approve {id}` to let it rejoin"
-        )),
+        _ if !is_waxseal_node(node) => WayBack::NewEngine,
+        Some(Ok(None)) => WayBack::Automatic,
+        Some(Ok(Some(_))) => WayBack::Approval,
         Some(Err(ReclaimRefusal::CompromisedIssuer | ReclaimRefusal::UnknownIssuer))
             if node.role() == NodeRole::Worker =>
         {
-            Some(
-                "the managers no longer trust its certificate, so save the output of `waxseal swarm \
-                 join-token -q worker`, and run `waxseal node rejoin --token-file FILE HOST:PORT` \
-                 on it"
-                    .to_owned(),
-            )
+            WayBack::Token
         }
-        Some(Err(_)) => {
-            let demote = match node.role() {
-                NodeRole::Manager => format!("`waxseal node demote {id}` and "),
-                NodeRole::Worker => String::new(),
-            };
-            Some(format!(
-                "the managers no longer trust its certificate, so run {demote}`waxseal node rm \
-                 --force {id}`, then run `waxseal swarm leave --force` on it and join it again"
-            ))
-        }
+        Some(Err(_)) => WayBack::NewNode,
         // Without the certificate, the managers' decision is unknown.
         None => return None,
     };
-    Some(Lockout { reason, step })
-}
-
-/// Tells the operator what to run if a node's certificate is invalid or may have been copied.
-/// Returns `None` if the node is healthy.
-pub fn status_message(state: &State, node: &Node, now: &Timestamp) -> Option<String> {
-    let copied = possible_clone(node, now).map(|clone| {
-        let addr = &clone.addr;
-        let what = if may_rejoin_with(node, &clone.serial) {
-            "its current certificate was presented by another host at"
-        } else {
-            "one of its previous certificates was presented from"
-        };
-        format!("{what} {addr}, so the node may have been cloned; see `waxseal node returns`")
-    });
-    match (copied, certificate_problem(state, node, now)) {
-        (Some(copied), Some(problem)) => Some(format!("{copied}; {problem}")),
-        (copied, problem) => copied.or(problem),
-    }
-}
-
-fn certificate_problem(state: &State, node: &Node, now: &Timestamp) -> Option<String> {
-    let id = &node.id;
-    if let Some(pending) = pending_rejoin(node, now) {
-        let (addr, reason) = (&pending.addr, &pending.reason);
-        let key = if pending.is_unverified {
-            " --key KEY"
-        } else {
-            ""
-        };
-        return Some(format!(
-            "waiting for approval to rejoin from {addr} ({reason}); run `waxseal node approve \
-             {id}{key}`"
-        ));
-    }
-    let Lockout { reason, step } = lockout(state, node, date_time(now)?)?;
-    let automatic = "it will rejoin with its existing key when it is back online";
-    Some(format!(
-        "{reason}; {}",
-        step.as_deref().unwrap_or(automatic)
-    ))
+    Some(Lockout { reason, way_back })
 }
 
 fn invalidity_reason(node: &Node, cluster: &Cluster, now: &Timestamp) -> Option<String> {
@@ -172,10 +124,7 @@ fn invalidity_reason(node: &Node, cluster: &Cluster, now: &Timestamp) -> Option<
 mod tests {
     use super::*;
     use crate::{
-        objects::{
-            Certificate, NodeDescription, NodeStatus, NodeTlsInfo, PendingReturn, PossibleClone,
-            RootCa, RootRotation,
-        },
+        objects::{Certificate, NodeDescription, NodeStatus, NodeTlsInfo, RootCa, RootRotation},
         testing::{at, bootstrapped, describe, node},
     };
 
@@ -225,7 +174,8 @@ mod tests {
     }
 
     fn message(node: &Node) -> String {
-        status_message(&state(cluster()), node, &NOW).unwrap_or_default()
+        lockout(&state(cluster()), node, date_time(&NOW).unwrap())
+            .map_or_else(String::new, |it| format!("{it:?}"))
     }
 
     #[test]
@@ -239,7 +189,10 @@ mod tests {
         let root = rotating.root_ca.as_mut().unwrap();
         root.root_rotation = Some(RootRotation::default());
         let before = down(&[], b"former", 2_000);
-        assert_eq!(status_message(&state(rotating), &before, &NOW), None);
+        assert_eq!(
+            lockout(&state(rotating), &before, date_time(&NOW).unwrap()),
+            None
+        );
     }
 
     #[test]
@@ -250,30 +203,9 @@ mod tests {
         ] {
             let engine = message(&down(&[("Network", "host")], trust, not_after));
             assert!(engine.contains(why), "{engine}");
-            assert!(engine.contains("docker swarm leave"), "{engine}");
+            assert!(engine.contains("NewEngine"), "{engine}");
             let ours = message(&down(&[("Waxseal", "host")], trust, not_after));
             assert_eq!(ours, "");
         }
-    }
-
-    #[test]
-    fn a_possible_clone_is_named_first_and_expires() {
-        let mut noted = down(&[("Waxseal", "host")], b"former", 10);
-        noted.pending_return = Some(PendingReturn {
-            addr: "192.0.2.1".into(),
-            asked_at: Some(NOW),
-            ..PendingReturn::default()
-        });
-        assert!(message(&noted).contains("waxseal node approve n1"));
-        noted.possible_clone = Some(PossibleClone {
-            addr: "192.0.2.2".into(),
-            at: Some(NOW),
-            ..PossibleClone::default()
-        });
-        let both = message(&noted);
-        let (clone, pending) = (both.find("192.0.2.2"), both.find("192.0.2.1"));
-        assert!(clone.is_some() && clone < pending, "{both}");
-        noted.possible_clone.as_mut().unwrap().at = Some(at(1_000 - 30 * 86_400));
-        assert!(!message(&noted).contains("192.0.2.2"));
     }
 }

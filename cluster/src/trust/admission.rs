@@ -225,19 +225,15 @@ fn require(is_met: bool, otherwise: Admission) -> Result<(), Admission> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Distrust {
     /// The manager didn't respond to the request for its history.
-    #[error("it didn't send the cluster's trust history; see the manager's log")]
+    #[error("it didn't send the cluster's trust history")]
     NoResponse,
     /// The manager's history lacks this node's floor. The node can't tell why.
     #[error(
-        "its records are older than this node's, so it is catching up or is no longer a manager; \
-         if you recovered the cluster from an older state, run `waxseal node rejoin` on this node"
+        "its records are older than this node's, so it is catching up or is no longer a manager"
     )]
     Outdated,
     /// The history is current, but it doesn't vouch for the manager's key.
-    #[error(
-        "the cluster's managers don't list its key, so it may be a former manager; check which \
-         host has that address"
-    )]
+    #[error("the cluster's managers don't list its key, so it may be a former manager")]
     Unlisted,
 }
 

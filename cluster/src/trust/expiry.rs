@@ -6,18 +6,8 @@ use waxseal_ca::{CaKind, CaValidity};
 use crate::{
     SigningCa, State,
     objects::{AccessAuthority, Cluster, IdentityAuthority},
+    problem::{CaReplacement, Cause, Holders, Problem},
 };
-
-/// Whose certificates a CA signs.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Holders {
-    /// Managers and workers.
-    Nodes,
-    /// Users of the API.
-    Users,
-    /// Tasks that have a service identity.
-    Services,
-}
 
 /// A CA certificate that is in use, or that a rotation is about to use.
 #[derive(Clone, Debug)]
@@ -26,30 +16,7 @@ pub struct ClusterCa {
     pub holders: Holders,
     /// Its name and dates.
     pub validity: CaValidity,
-    fix: Fix,
-}
-
-#[derive(Clone, Copy, Debug)]
-enum Fix {
-    Rotate,
-    RotateExternal,
-    Import,
-    FinishRotation,
-    AskManager,
-    RotateUsers,
-    RotateServices,
-    FinishServiceRotation,
-}
-
-impl Holders {
-    /// Returns `nodes`, `users`, or `services`.
-    pub fn name(self) -> &'static str {
-        match self {
-            Holders::Nodes => "nodes",
-            Holders::Users => "users",
-            Holders::Services => "services",
-        }
-    }
+    replacement: CaReplacement,
 }
 
 impl ClusterCa {
@@ -58,49 +25,30 @@ impl ClusterCa {
         ClusterCa {
             holders: Holders::Nodes,
             validity,
-            fix: Fix::AskManager,
+            replacement: CaReplacement::Unknown,
         }
     }
 
-    /// Returns a warning if the certificate has expired or expires soon.
-    pub fn warning(&self, now: OffsetDateTime) -> Option<String> {
+    /// Returns a problem if the certificate has expired or expires soon.
+    pub fn problem(&self, now: OffsetDateTime) -> Option<Problem> {
         self.validity
             .needs_replacement(now)
-            .then(|| self.describe(now))
+            .then(|| self.expiration(now))
     }
 
-    /// Names the certificate, its expiration, and the command that replaces it.
-    pub fn describe(&self, now: OffsetDateTime) -> String {
-        let fix = match (self.fix, self.validity.has_expired(now)) {
-            (Fix::Import, _) | (Fix::Rotate | Fix::RotateExternal | Fix::FinishRotation, true) => {
-                "replace it with `waxseal ca rotate --cert FILE --key FILE`"
-            }
-            (Fix::Rotate, false) => {
-                "replace it with `waxseal ca rotate`, and add `--cert FILE --key FILE` to use your \
-                 own CA"
-            }
-            (Fix::RotateExternal, false) => {
-                "move to the external CA's new root with `waxseal ca rotate --cert FILE \
-                 --external-ca-url URL`"
-            }
-            (Fix::FinishRotation, false) => {
-                "a rotation is replacing it; run `waxseal ca status` to see what it's waiting for"
-            }
-            (Fix::AskManager, _) => {
-                "run `waxseal ca status` on a manager, and if it lists this certificate, replace \
-                 it with `waxseal ca rotate --cert FILE --key FILE`"
-            }
-            (Fix::RotateUsers, _) => {
-                "replace it with `waxseal user rotate-ca` on a manager, and then create new contexts"
-            }
-            (Fix::RotateServices, _) => "replace it with `waxseal identity rotate`",
-            (Fix::FinishServiceRotation, _) => {
-                "a rotation is replacing it; run `waxseal identity status` to see what it's \
-                 waiting for"
-            }
+    /// Describes the certificate's expiration, however far away that is.
+    pub fn expiration(&self, now: OffsetDateTime) -> Problem {
+        let (ca, holders) = (&self.validity, self.holders);
+        let cause = Cause::CaExpiring {
+            holders,
+            replacement: self.replacement,
+            has_expired: ca.has_expired(now),
         };
-        let (ca, holders) = (&self.validity, self.holders.name());
-        format!("{ca} for {holders} {}; {fix}", ca.expiration_text(now))
+        cause.problem(format!(
+            "{ca} for {} {}",
+            holders.name(),
+            ca.expiration_text(now)
+        ))
     }
 }
 
@@ -126,7 +74,13 @@ impl State {
 impl AccessAuthority {
     /// Returns the CA certificate for users, or `None` if it can't be parsed.
     pub fn ca(&self) -> Option<ClusterCa> {
-        read(Holders::Users, CaKind::Root, &self.cert, Fix::RotateUsers).pop()
+        read(
+            Holders::Users,
+            CaKind::Root,
+            &self.cert,
+            CaReplacement::Generated,
+        )
+        .pop()
     }
 }
 
@@ -135,52 +89,60 @@ pub fn node_cas(cluster: &Cluster) -> Vec<ClusterCa> {
     let Some(root) = &cluster.root_ca else {
         return Vec::new();
     };
-    let fix = if root.root_rotation.is_some() {
-        Fix::FinishRotation
+    let replacement = if root.root_rotation.is_some() {
+        CaReplacement::InProgress
     } else if !cluster.issuer_chain.is_empty() {
-        Fix::Import
+        CaReplacement::Imported
     } else if SigningCa::current(cluster)
         .external_urls(cluster)
         .is_empty()
     {
-        Fix::Rotate
+        CaReplacement::Generated
     } else {
-        Fix::RotateExternal
+        CaReplacement::External
     };
     let next = root.root_rotation.iter().flat_map(|rotation| {
         [
-            (CaKind::CrossSigned, &rotation.cross_signed_ca_cert, fix),
-            (CaKind::Root, &rotation.ca_cert, Fix::Rotate),
-            (CaKind::Intermediate, &rotation.issuer_chain, Fix::Import),
+            (
+                CaKind::CrossSigned,
+                &rotation.cross_signed_ca_cert,
+                replacement,
+            ),
+            (CaKind::Root, &rotation.ca_cert, CaReplacement::Generated),
+            (
+                CaKind::Intermediate,
+                &rotation.issuer_chain,
+                CaReplacement::Imported,
+            ),
         ]
     });
     let current = [
-        (CaKind::Root, &root.ca_cert, fix),
-        (CaKind::Intermediate, &cluster.issuer_chain, fix),
+        (CaKind::Root, &root.ca_cert, replacement),
+        (CaKind::Intermediate, &cluster.issuer_chain, replacement),
     ];
     let all = current.into_iter().chain(next);
-    all.flat_map(|(kind, pem, fix)| read(Holders::Nodes, kind, pem, fix))
+    all.flat_map(|(kind, pem, replacement)| read(Holders::Nodes, kind, pem, replacement))
         .collect()
 }
 
 fn service_cas(authority: &IdentityAuthority) -> impl Iterator<Item = ClusterCa> {
     let newest = authority.next_root.as_ref().or(authority.root.as_ref());
     authority.roots().flat_map(move |(pem, _)| {
-        let fix = if newest.is_some_and(|root| root.cert == pem) {
-            Fix::RotateServices
+        let replacement = if newest.is_some_and(|root| root.cert == pem) {
+            CaReplacement::Generated
         } else {
-            Fix::FinishServiceRotation
+            CaReplacement::InProgress
         };
-        read(Holders::Services, CaKind::Root, pem, fix)
+        read(Holders::Services, CaKind::Root, pem, replacement)
     })
 }
 
-fn read(holders: Holders, kind: CaKind, pem: &[u8], fix: Fix) -> Vec<ClusterCa> {
+fn read(holders: Holders, kind: CaKind, pem: &[u8], replacement: CaReplacement) -> Vec<ClusterCa> {
     let all = CaValidity::all_from_pem(kind, pem).into_iter();
     all.map(|validity| ClusterCa {
         holders,
         validity,
-        fix,
+        replacement,
     })
     .collect()
 }

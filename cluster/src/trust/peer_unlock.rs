@@ -43,15 +43,11 @@ const DAY_SECS: u64 = 24 * 60 * 60;
 #[non_exhaustive]
 pub enum PeerUnlockRefusal {
     /// Peer unlock is disabled.
-    #[error(
-        "peer unlock is disabled in this cluster; enable it with `waxseal unlock-key peers \
-         --enable`"
-    )]
+    #[error("peer unlock is disabled in this cluster")]
     Off,
     /// Autolock was turned off, which suspends the policy.
     #[error(
-        "autolock was turned off while this manager was offline; run `waxseal unlock` here with \
-         the previous unlock key, or leave the cluster and join again"
+        "autolock was turned off while this manager was offline, so it needs the previous unlock key"
     )]
     AutolockOff,
     /// The node is not a manager, was removed, or never ran while the policy was in effect.
@@ -59,8 +55,7 @@ pub enum PeerUnlockRefusal {
     Unknown,
     /// The unlock key changed after the manager enrolled.
     #[error(
-        "the unlock key changed while this manager was offline; run `waxseal unlock` here with \
-         the previous unlock key, or leave the cluster and join again"
+        "the unlock key changed while this manager was offline, so it needs the previous unlock key"
     )]
     KeyChanged,
     /// The node has been or is being demoted.

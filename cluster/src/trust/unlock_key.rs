@@ -5,6 +5,7 @@ use std::sync::Arc;
 pub use crate::objects::nodes::is_reachable;
 use crate::{
     objects::{Cluster, Node, NodeRole, UnlockShares, names::node_name},
+    problem::{Cause, Problem},
     state::{
         State,
         feature_level::{RELEASE_0_4_LEVEL, UNLOCK_ROTATION_LEVEL},
@@ -122,63 +123,39 @@ pub fn valid_shares(cluster: &Cluster) -> Option<&UnlockShares> {
     })
 }
 
-/// The category of an unlock warning.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum WarningKind {
-    /// The shares belong to a previous unlock key.
-    InvalidShares,
-    /// A manager still needs the previous unlock key.
-    PreviousKey,
-    /// A manager failed to save the current unlock key.
-    NotSaved,
-    /// Peer unlock won't work for at least one manager.
-    NoPeerUnlock,
-    /// Peer unlock is weaker until all managers are upgraded.
-    OldManagers,
-}
-
-/// The messages of [`warnings_with_kinds`].
-pub fn warnings(state: &State) -> Vec<String> {
-    let warnings = warnings_with_kinds(state).into_iter();
-    warnings.map(|(_, message, _)| message).collect()
-}
-
-/// Returns warnings about invalid shares and about managers that won't be unlocked as expected.
-/// A warning about one manager includes that manager.
-pub fn warnings_with_kinds(state: &State) -> Vec<(WarningKind, String, Option<&Node>)> {
+/// Returns the problems with invalid shares, and with managers that won't be unlocked as expected.
+pub fn problems(state: &State) -> Vec<Problem> {
     let Some(cluster) = state.cluster() else {
         return Vec::new();
     };
-    let mut warnings = Vec::new();
-    if let Some(shares) = &cluster.unlock_shares
+    let mut problems = Vec::new();
+    if let Some(split) = &cluster.unlock_shares
         && is_on(cluster)
         && valid_shares(cluster).is_none()
     {
-        let message = format!(
-            "the unlock key changed, so its {0} shares are invalid; create new shares with \
-             `waxseal unlock-key split --shares {0} --threshold {1}`",
-            shares.shares, shares.threshold
-        );
-        warnings.push((WarningKind::InvalidShares, message, None));
+        let (shares, threshold) = (split.shares, split.threshold);
+        let text = format!("the unlock key changed, so its {shares} shares are invalid");
+        problems.push(Cause::SharesInvalid { shares, threshold }.problem(text));
     }
     for node in managers(state) {
-        let found = [manager_warning(state, node), unsaved_warning(state, node)];
-        let found = found.into_iter().flatten();
-        warnings.extend(found.map(|(kind, message)| (kind, message, Some(&**node))));
+        let found = [manager_problem(state, node), unsaved_problem(state, node)];
+        problems.extend(found.into_iter().flatten().map(|it| it.about(&node.id)));
     }
     if peer_unlock::is_on(cluster) {
         if managers(state).count() < MIN_MANAGERS_FOR_PEER_UNLOCK {
-            let message = "peer unlock can't work with fewer than three managers, because a majority must \
-                 keep running; add managers with `waxseal swarm join-token manager`";
-            warnings.push((WarningKind::NoPeerUnlock, message.to_owned(), None));
+            problems.push(Cause::TooFewForPeerUnlock.problem(
+                "peer unlock can't work with fewer than three managers, because a majority must \
+                 keep running",
+            ));
         }
         if !is_tracked(cluster) {
-            let message = "until all managers are upgraded, peer unlock may accept a disk that was copied \
-                 before a key rotation; upgrade them, then rotate the unlock key";
-            warnings.push((WarningKind::OldManagers, message.to_owned(), None));
+            problems.push(Cause::PeerUnlockNeedsUpgrade.problem(
+                "until all managers are upgraded, peer unlock may accept a disk that was copied \
+                 before a key rotation",
+            ));
         }
     }
-    warnings
+    problems
 }
 
 /// Returns the name to use for a manager in messages.
@@ -189,48 +166,34 @@ pub fn name_or_id(node: &Node) -> &str {
     }
 }
 
-fn unsaved_warning(state: &State, node: &Node) -> Option<(WarningKind, String)> {
+fn unsaved_problem(state: &State, node: &Node) -> Option<Problem> {
     (node.unlock_key_unsaved && node.unlock_key_epoch == epoch(state.cluster()?)).then(|| {
-        let message = format!(
-            "manager {} could not save the unlock key, so it may stay locked after a restart; run \
-             `waxseal status` on that manager to see the cause",
+        Cause::UnlockKeyNotSaved.problem(format!(
+            "manager {} could not save the unlock key, so it may stay locked after a restart",
             state.node_label(node)
-        );
-        (WarningKind::NotSaved, message)
+        ))
     })
 }
 
-fn manager_warning(state: &State, node: &Node) -> Option<(WarningKind, String)> {
+fn manager_problem(state: &State, node: &Node) -> Option<Problem> {
     let name = state.node_label(node);
     let policy = peer_unlock::policy(state);
-    let pending = pending(state, node);
-    let kind = match pending {
-        Some(Pending::PreviousKey) => WarningKind::PreviousKey,
-        _ => WarningKind::NoPeerUnlock,
-    };
-    let message = match pending {
-        Some(Pending::PreviousKey) if !is_on(state.cluster()?) => Some(format!(
-            "autolock was turned off, but manager {name} has not applied that change yet; keep the \
-             previous key until it does, because you may need that key to unlock it"
-        )),
-        Some(Pending::PreviousKey) => Some(format!(
-            "manager {name} has not received the new unlock key yet{}; keep the previous key \
-             until it does, because you may need that key to unlock it",
+    Some(match pending(state, node) {
+        Some(Pending::PreviousKey) if !is_on(state.cluster()?) => Cause::UnlockKeyOutdated.problem(
+            format!("autolock was turned off, but manager {name} has not applied that change yet"),
+        ),
+        Some(Pending::PreviousKey) => Cause::UnlockKeyOutdated.problem(format!(
+            "manager {name} has not received the new unlock key yet{}",
             policy.map_or("", |_| ", so the other managers won't unlock it")
         )),
-        Some(Pending::Enrollment) => Some(format!(
-            "manager {name} is not yet enrolled for peer unlock; it will enroll once it is \
-             unlocked and can reach the leader"
+        Some(Pending::Enrollment) => Cause::NotEnrolled.problem(format!(
+            "manager {name} is not yet enrolled for peer unlock"
         )),
-        Some(Pending::Confirmation) | None => {
-            peer_unlock::is_outside_networks(policy?, node).then(|| {
-                format!(
-                    "the other managers won't unlock manager {name}, because its address is \
-                     outside the allowed networks; pass each network to `waxseal unlock-key peers \
-                     --enable --network`"
-                )
-            })
-        }
-    };
-    Some((kind, message?))
+        _ if peer_unlock::is_outside_networks(policy?, node) => Cause::OutsideUnlockNetworks
+            .problem(format!(
+                "the other managers won't unlock manager {name}, because its address is outside \
+                 the allowed networks"
+            )),
+        _ => return None,
+    })
 }

@@ -372,16 +372,21 @@ fn a_rotation_reports_invalid_shares_and_offline_managers() {
         threshold: 3,
     };
     world.apply(Op::NoteUnlockShares(split)).unwrap();
-    assert_eq!(unlock_key::warnings(&world.state), [""; 0]);
+    assert_eq!(unlock_key::problems(&world.state), []);
     world.happen(&Event::Stop(2));
     world.happen(&Event::Rotate);
     let pending = unlock_key::pending(&world.state, world.node(2));
     assert_eq!(pending, Some(Pending::PreviousKey));
-    let warnings = unlock_key::warnings(&world.state);
+    let warnings = unlock_key::problems(&world.state);
     assert_eq!(warnings.len(), 2, "{warnings:?}");
-    assert!(warnings[0].contains("5 shares are invalid"), "{warnings:?}");
     assert!(
-        warnings[1].contains("manager3 has not received the new unlock key"),
+        warnings[0].text.contains("5 shares are invalid"),
+        "{warnings:?}"
+    );
+    assert!(
+        warnings[1]
+            .text
+            .contains("manager3 has not received the new unlock key"),
         "{warnings:?}"
     );
     assert!(unlock_key::others_need_older_keys(&world.state, MANAGER, 2));
@@ -396,7 +401,7 @@ fn a_rotation_reports_invalid_shares_and_offline_managers() {
         MANAGER,
         2
     ));
-    assert_eq!(unlock_key::warnings(&world.state).len(), 1);
+    assert_eq!(unlock_key::problems(&world.state).len(), 1);
 }
 
 #[test]
@@ -409,9 +414,9 @@ fn older_managers_get_no_records_that_they_cannot_read() {
     let node_id = MANAGER.to_owned();
     let confirmed = world.apply(Op::ConfirmMachine(ConfirmMachine { node_id }));
     assert!(matches!(confirmed, Err(Refusal::Precondition { .. })));
-    let warnings = unlock_key::warnings(&world.state);
+    let warnings = unlock_key::problems(&world.state);
     assert!(
-        warnings[0].contains("until all managers are upgraded"),
+        warnings[0].text.contains("until all managers are upgraded"),
         "{warnings:?}"
     );
 }

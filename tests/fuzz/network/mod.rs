@@ -4,6 +4,7 @@ mod cluster;
 mod console;
 mod engine;
 mod registry;
+mod reports;
 mod socket;
 mod wire;
 mod workload;
@@ -13,6 +14,7 @@ pub(crate) fn targets() -> Vec<crate::Target> {
         console::targets,
         engine::targets,
         registry::targets,
+        reports::targets,
         socket::targets,
         wire::targets,
         workload::targets,

@@ -49,7 +49,7 @@ fn our_agent_serves_a_stock_manager() -> Result<()> {
         // becomes valid five minutes before it was created.
         for (name, offset, words) in [
             ("behind", "-3h", "at least 2 h 5"),
-            ("beyond", "+2400h", "if this host's clock is ahead"),
+            ("beyond", "+2400h", "correct this host's clock"),
         ] {
             let options = DaemonOptions {
                 wrapper: namespace.enter(),

@@ -416,8 +416,8 @@ fn a_state_directory_of_a_newer_version_is_refused_and_kept() -> Result<()> {
                 response.expect(500)?.message()?
             };
             let parts = match name {
-                "node.pb" => [name, "format 99", "run the newer binary"],
-                _ => [name, "format version 99", "run a newer version"],
+                "node.pb" => [name, "format 99", "install the newer version"],
+                _ => [name, "format version 99", "install the newer version"],
             };
             for part in parts {
                 ensure!(said.contains(part), "no {part:?} in {said}");

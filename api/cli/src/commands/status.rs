@@ -49,7 +49,7 @@ pub(crate) async fn warn_about_live_restore(client: &Client) {
         .flat_map(|it| &it.warning_details)
     {
         if warning.code == WarningCode::EngineLiveRestore {
-            output::note(format!("warning: {}", shown(&warning.message)));
+            output::note(format!("warning: {}", shown(&warning.text())));
         }
     }
 }
@@ -122,9 +122,15 @@ fn print(status: &NodeStatus) -> Result<(), Failure> {
         .add_all("Feature level", group.and_then(feature_level))
         .add("Version", &status.version);
     pairs.print()?;
-    for warning in &status.warnings {
-        let text = warning.trim_prefix("WARNING: ");
-        output::line(format!("Warning: {}", shown(text)))?;
+    let next = status.next.join("; ");
+    for warning in &status.warning_details {
+        // Don't repeat a fix that is among the next steps.
+        let text = if next.contains(&warning.fix) {
+            warning.message.clone()
+        } else {
+            warning.text()
+        };
+        output::line(format!("Warning: {}", shown(&text)))?;
     }
     for finding in status.findings.iter().take(MAX_FINDINGS) {
         output::line(format!("Problem: {}", shown(&finding.explanation)))?;

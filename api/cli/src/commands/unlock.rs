@@ -26,7 +26,7 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Unlock a manager with the cluster's unlock key
 ///
-/// The key is read from a hidden prompt or from standard input. You can't pass it as an argument,
+/// The key, or a share of it, is read from a hidden prompt or from standard input. You can't pass it as an argument,
 /// because every user on the host can see command lines.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example: ssh vault cat swarm-key | waxseal unlock
@@ -91,10 +91,14 @@ pub(crate) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
     } else {
         ("unlock key", EntryKind::UnlockKey)
     };
-    let entries = KeyFile::from_stdin(what)?.entries(kind)?;
+    let input = KeyFile::from_stdin(what)?;
+    // The prefix shows what was entered, so the flag matters only if the input has both or neither.
+    let mut kinds = [kind, EntryKind::UnlockKey, EntryKind::Share].into_iter();
+    let kind = kinds.find(|kind| input.contains(*kind)).unwrap_or(kind);
+    let entries = input.entries(kind)?;
     let mut rejection: Option<Failure> = None;
     for entry in &entries {
-        let outcome = if args.share {
+        let outcome = if kind == EntryKind::Share {
             add_share(client, entry).await
         } else {
             with_key(client, entry).await.map(|()| true)
@@ -141,7 +145,7 @@ async fn check_restart(client: &Client) -> Result<&'static str, Failure> {
     match status.group.and_then(|group| group.autolock) {
         Some(false) => return Ok("autolock is off, so this manager needs no unlock key"),
         Some(true) => {}
-        None => return Err(unknown("the cluster has no leader")),
+        None => return Err(unknown("this manager can't find a leader")),
     }
     let diagnosis: Diagnosis = match client.findings().query("test_unlock=true").raw().await {
         Err(Error::Rejected { status, .. }) if status == StatusCode::NOT_FOUND => {
@@ -150,7 +154,7 @@ async fn check_restart(client: &Client) -> Result<&'static str, Failure> {
         response => output::decode_response(response?)?,
     };
     if diagnosis.coverage != Coverage::Cluster {
-        return Err(unknown("the cluster has no leader"));
+        return Err(unknown("this manager can't find a leader"));
     }
     let node_id = status.node_id.unwrap_or_default();
     let mut own = diagnosis

@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use waxseal_api_types::addresses::{AddressInUse, AddressState, NodeAddresses};
-use waxseal_cluster::shell_word;
+use waxseal_cluster::problem::{Cause, Problem};
 
 use super::{
     binding::{Binding, Place},
@@ -35,8 +35,8 @@ impl Addresses {
         }
     }
 
-    /// Describes the addresses that this node needs but the host lacks, and how to replace them.
-    pub(crate) fn missing(&self, is_manager: bool, has_engine: bool) -> Option<String> {
+    /// Describes the addresses that this node needs but the host lacks.
+    pub(crate) fn missing(&self, is_manager: bool, has_engine: bool) -> Option<Problem> {
         let own = |it: &Setting| Some(missing_text(it.binding.as_ref()?));
         let missing = |setting: &Setting| own(setting).unwrap_or(Some(setting.requested.clone()));
         let private = match self.local() {
@@ -45,48 +45,55 @@ impl Addresses {
             Some(local) => missing_text(local),
         };
         let data_path = missing(&self.data_path).filter(|text| has_engine && !text.is_empty());
-        let needed = [
-            ("--advertise-addr", missing(&self.advertise)),
-            (
-                "--listen-addr",
-                (missing(&self.listen).filter(|_| is_manager)).or(private),
-            ),
-            ("--data-path-addr", data_path),
-        ];
-        let (flags, mut addresses): (Vec<_>, Vec<_>) = (needed.into_iter())
-            .filter_map(|(flag, text)| Some((format!("{flag} ADDRESS"), text?)))
-            .unzip();
+        let advertise = missing(&self.advertise);
+        let listen = (missing(&self.listen).filter(|_| is_manager)).or(private);
+        let cause = Cause::AddressMissing {
+            advertise: advertise.is_some(),
+            listen: listen.is_some(),
+            data_path: data_path.is_some(),
+        };
+        let mut addresses = Vec::from_iter([advertise, listen, data_path].into_iter().flatten());
         addresses.dedup();
-        (!flags.is_empty()).then(|| {
-            format!(
-                "this node is waiting for {}, which its host doesn't have; if the host has moved, \
-                 run `waxseal node address {}` on it",
-                addresses.join(" and "),
-                flags.join(" ")
-            )
+        (!addresses.is_empty()).then(|| {
+            cause.problem(format!(
+                "this node is waiting for {}, which its host doesn't have",
+                addresses.join(" and ")
+            ))
+        })
+    }
+
+    /// Describes container traffic that leaves from `source`, if other hosts drop it.
+    pub(crate) fn source_problem(&self, source: IpAddr, host: &Host) -> Option<Problem> {
+        let cause = match host.find(source).filter(|it| it.is_temporary()) {
+            Some(entry) => Cause::TemporaryOverlaySource {
+                interface: entry.interface.clone(),
+                stable: host.stable(source),
+            },
+            None => Cause::OverlaySource { source },
+        };
+        self.is_secondary_to(source).then(|| {
+            cause.problem(format!(
+                "this host sends container traffic from {source}, but other hosts accept it only \
+                 from its advertised address"
+            ))
         })
     }
 
     /// Describes a manager that doesn't listen where the operator asked it to. Before 0.5.0, a
     /// manager moved to another network if its interface came up late.
-    pub(crate) fn displaced(&self, host: &Host) -> Option<String> {
-        let settings = [
-            ("--advertise-addr", &self.advertise),
-            ("--listen-addr", &self.listen),
-        ];
-        let flags = settings.into_iter().filter_map(|(flag, setting)| {
+    pub(crate) fn displaced(&self, host: &Host) -> Option<Problem> {
+        let requested = |setting: &Setting| {
             let asked = split(&setting.requested)?.0.parse::<IpAddr>().ok()?;
             let is_displaced = setting.ip()? != asked.to_canonical() && host.find(asked).is_some();
-            is_displaced.then(|| format!("{flag} {}", shell_word(&setting.requested)))
-        });
-        let flags = flags.collect::<Vec<_>>().join(" ");
-        let advertise = self.advertise.ip()?;
-        (!flags.is_empty()).then(|| {
-            format!(
-                "an earlier version moved this node to {advertise}, although its host has the \
-                 address that you asked for; to move it back, run `waxseal node address {flags}` \
-                 on it"
-            )
+            is_displaced.then(|| setting.requested.clone())
+        };
+        let (advertise, listen) = (requested(&self.advertise), requested(&self.listen));
+        let current = self.advertise.ip()?;
+        (advertise.is_some() || listen.is_some()).then(|| {
+            Cause::AddressNotRequested { advertise, listen }.problem(format!(
+                "an earlier version moved this node to {current}, although its host has the \
+                 address that you asked for"
+            ))
         })
     }
 }

@@ -40,7 +40,7 @@ pub(super) struct LocalAddress {
 }
 
 impl LocalAddress {
-    fn is_temporary(&self) -> bool {
+    pub(super) fn is_temporary(&self) -> bool {
         self.stability == Stability::Temporary
     }
 }
@@ -112,19 +112,6 @@ impl Host {
     fn candidates(&self) -> impl Iterator<Item = &LocalAddress> {
         let entries = self.addresses.iter();
         entries.filter(|it| !it.is_temporary() || self.stable(it.address) == it.address)
-    }
-
-    /// Returns the fix for container traffic that leaves from `source` instead of the advertised
-    /// address.
-    pub(crate) fn source_fix(&self, source: IpAddr) -> String {
-        match self.find(source).filter(|it| it.is_temporary()) {
-            Some(LocalAddress { interface, .. }) => format!(
-                "turn off temporary addresses with `sysctl \
-                 net/ipv6/conf/{interface}/use_tempaddr=0`, and advertise {}",
-                self.stable(source)
-            ),
-            None => format!("run `waxseal node address --data-path-addr {source}` on it"),
-        }
     }
 
     /// Returns an interface's addresses in the same family as `like`, if other hosts could reach

@@ -16,7 +16,8 @@ mod text;
 
 use std::net::{IpAddr, SocketAddr};
 
-use waxseal_api::ClusterError;
+use waxseal_api::{ClusterError, health::fix};
+use waxseal_cluster::problem::Obstacle;
 
 pub(crate) use self::{
     choice::{Addresses, ManagerAddresses},
@@ -66,11 +67,7 @@ pub(crate) enum AddressError {
     },
     #[error("could not find the system's IP address")]
     None,
-    #[error(
-        "this manager would advertise {advertise}, but listen only on {listen}; add `--listen-addr \
-         {advertise}` or advertise another address; on a node that has already joined, use \
-         `waxseal node address`"
-    )]
+    #[error("this manager would advertise {advertise}, but listen only on {listen}")]
     NotListening {
         advertise: SocketAddr,
         listen: SocketAddr,
@@ -79,10 +76,24 @@ pub(crate) enum AddressError {
     Interfaces { reason: String },
 }
 
+impl AddressError {
+    /// Classifies the error for a worker that is being promoted.
+    pub(crate) fn obstacle(&self) -> Obstacle {
+        match self {
+            AddressError::NotListening { advertise, .. } => Obstacle::NotListening {
+                address: *advertise,
+            },
+            _ => Obstacle::NoAddress,
+        }
+    }
+}
+
 impl From<AddressError> for ClusterError {
     fn from(error: AddressError) -> ClusterError {
         match error {
             AddressError::Interfaces { .. } => ClusterError::Internal(error.to_string()),
+            AddressError::NotListening { .. } => ClusterError::InvalidArgument(error.to_string())
+                .hint(fix(&error.obstacle().in_promotion())),
             _ => ClusterError::InvalidArgument(error.to_string()),
         }
     }

@@ -1,6 +1,7 @@
 use std::{collections::BTreeSet, net::IpAddr};
 
 use proptest::prelude::*;
+use waxseal_api::health::{fix, with_fix};
 use waxseal_api_types::addresses::AddressChange;
 use waxseal_engine::EngineAddresses;
 use waxseal_net::addresses::Stability;
@@ -117,11 +118,13 @@ fn a_manager_must_listen_on_a_local_address_that_it_advertises() {
     let here = host("eth0=10.0.0.1 eth1=10.1.0.1 lo=203.0.113.2");
     let check = |listen, advertise| {
         let addresses = Addresses::new(listen, advertise, "", &here).unwrap();
-        addresses.check_listens().map_err(|error| error.to_string())
+        addresses
+            .check_listens()
+            .map_err(|error| fix(&error.obstacle().in_promotion()))
     };
     for listen in ["eth0", "127.0.0.1"] {
         let error = check(listen, "eth1").unwrap_err();
-        assert!(error.contains("`--listen-addr 10.1.0.1:2377`"), "{error}");
+        assert!(error.contains("--listen-addr 10.1.0.1:2377"), "{error}");
     }
     for advertise in ["eth0", "10.0.0.1:7000", "203.0.113.1", "203.0.113.2"] {
         assert_eq!(check("eth0", advertise), Ok(()), "{advertise}");
@@ -199,12 +202,7 @@ fn an_engine_behind_nat_listens_privately_and_advertises_the_public_address() {
     let mut here = host("eth0=10.0.0.1 eth1=10.1.0.1");
     let unknown = Addresses::new(ANY, "203.0.113.1", "", &here).unwrap();
     assert_eq!(unknown.engine(), None);
-    assert!(
-        unknown
-            .missing(false, true)
-            .unwrap()
-            .contains("--listen-addr")
-    );
+    assert!(with_fix(&unknown.missing(false, true).unwrap()).contains("--listen-addr"));
     let told = Addresses::new("eth1", "203.0.113.1", "", &here).unwrap();
     assert_eq!(engine(&told), "10.1.0.1 203.0.113.1");
     here.route = |_| Some(ip("10.0.0.1"));
@@ -260,19 +258,15 @@ fn a_move_to_another_interface_waits_and_names_the_command() {
     let waiting = restart(&old, &here);
     assert_eq!(in_use(&waiting), in_use(&old));
     assert_eq!(
-        waiting.missing(true, false).unwrap(),
-        "this node is waiting for 172.31.0.1 on wg0, which its host doesn't have; if the host has \
-         moved, run `waxseal node address --advertise-addr ADDRESS --listen-addr ADDRESS` on it"
+        with_fix(&waiting.missing(true, false).unwrap()),
+        "this node is waiting for 172.31.0.1 on wg0, which its host doesn't have; bring up this \
+         host's interface or VPN; the node then continues automatically; if this host has moved, \
+         run waxseal node address --advertise-addr ADDRESS --listen-addr ADDRESS"
     );
     let moved = waiting.change(&change(Some("eth0"), Some("eth0")), &here);
     let moved = moved.unwrap();
     assert_eq!(moved.missing(true, false), None);
-    assert!(
-        moved
-            .missing(true, true)
-            .unwrap()
-            .contains("--data-path-addr")
-    );
+    assert!(with_fix(&moved.missing(true, true).unwrap()).contains("--data-path-addr"));
 }
 
 /// Loads what a daemon before 0.5.0 stored. `joined` has the engine's listen and advertised address.
@@ -369,7 +363,7 @@ fn an_older_manager_keeps_its_addresses() {
     let both = "eth0=192.0.2.1 wg0=172.31.0.1";
     let moved = upgrade(&manager(public, vpn, true), None, both);
     assert_eq!(in_use(&moved), "192.0.2.1:2377 192.0.2.1:2377");
-    let warning = moved.displaced(&host(both)).unwrap();
+    let warning = with_fix(&moved.displaced(&host(both)).unwrap());
     assert!(warning.contains("--advertise-addr 172.31.0.1 --listen-addr 172.31.0.1"));
     assert_eq!(late.follow(&host(both)).displaced(&host(both)), None);
     let behind_nat = NodeFile {
@@ -456,7 +450,7 @@ fn a_temporary_address_is_not_chosen_while_there_is_a_stable_one() {
     assert_eq!(engine(&joined), "fd00:1::2 fd00:1::2");
     assert!(joined.is_secondary_to(ip("fd00:1::bb")));
     assert!(
-        here.source_fix(ip("fd00:1::bb"))
+        with_fix(&joined.source_problem(ip("fd00:1::bb"), &here).unwrap())
             .contains("eth0/use_tempaddr=0")
     );
     let behind_nat = Addresses::new(ANY, "2001:db8::9", "", &here).unwrap();

@@ -85,13 +85,11 @@ impl Daemon {
                 format!("this host doesn't have {address}, so your network must forward it here")
             });
         shown.notes = external.collect();
-        let source = host.toward_managers();
-        if let Some(source) = source.filter(|it| gate.is_some() && new.is_secondary_to(*it)) {
-            shown.notes.push(format!(
-                "this host sends container traffic from {source}, which other hosts will drop; {}",
-                host.source_fix(source)
-            ));
-        }
+        let source = host.toward_managers().filter(|_| gate.is_some());
+        let problem = source.and_then(|source| new.source_problem(source, &host));
+        shown
+            .notes
+            .extend(problem.as_ref().map(waxseal_api::health::with_fix));
         let has_moved = (new.listen(), new.advertise()) != (old.listen(), old.advertise());
         if has_moved && local.as_ref().is_some_and(|local| is_only_way_in(local)) {
             shown.notes.push(ONLY_MANAGER.to_owned());

@@ -9,12 +9,12 @@ use futures::{
 use time::OffsetDateTime;
 use tokio::sync::broadcast;
 use tokio_util::sync::CancellationToken;
-use waxseal_agent::{RejoinStatus, SessionStatus};
+use waxseal_agent::RejoinStatus;
 use waxseal_api::{
     ClusterError, DaemonInfo, Fetched, ImageDescription, InitRequest, JoinRequest, LeaveMode,
     LocalNode, LogLine, LogRequest, ManagerGroup, Membership, NodeControl, Registry,
     RegistryCredentials, RegistryError, RestoreRequest, Restored, ShareProgress, StateReader,
-    Store, Unlocked, Warning,
+    Store, Unlocked, health::with_fix,
 };
 use waxseal_api_types::{
     addresses::{AddressRequest, NodeAddresses},
@@ -48,6 +48,7 @@ use super::{
     takeover::check_takeover_quorum,
 };
 use crate::error::internal;
+use crate::error::{CHECK_ADDRESS, rejoin_text};
 
 /// The API's handle to the daemon. It holds an `Arc` so that work can continue after the caller
 /// disconnects.
@@ -129,7 +130,7 @@ impl NodeControl for DaemonCluster {
                     && (!matches!(error, MembershipError::Unreachable { .. })
                         || self.0.check_manager(&addr).await.is_err())
                 {
-                    return Err(ClusterError::Unavailable(chain_text(&error)));
+                    return Err(ClusterError::Unavailable(chain_text(&error)).hint(CHECK_ADDRESS));
                 }
             }
             Err(ClusterError::NotManager | ClusterError::Preparing) => {
@@ -154,7 +155,7 @@ impl NodeControl for DaemonCluster {
             _ => return Err(not_running()),
         };
         match rejoins.request(addr, token).await.ok_or_else(not_running)? {
-            RejoinStatus::Failed(error) => Err(ClusterError::InvalidArgument(error)),
+            RejoinStatus::Failed(error) => Err(ClusterError::InvalidArgument(rejoin_text(&error))),
             RejoinStatus::Waiting(_) | RejoinStatus::Accepted => Ok(()),
         }
     }
@@ -162,24 +163,20 @@ impl NodeControl for DaemonCluster {
     fn rejoin_progress(&self) -> RejoinProgress {
         let agent = self.0.view().agent.as_ref().map(|it| it.borrow().clone());
         let agent = agent.unwrap_or_default();
-        let (waits_for, error) = match (&agent.rejoin, &agent.session) {
-            (Some(RejoinStatus::Waiting(text)), _) => (Some(text.as_str()), None),
-            (Some(RejoinStatus::Failed(error)), _)
-            | (
-                Some(RejoinStatus::Accepted),
-                SessionStatus::Refused {
-                    error,
-                    is_final: true,
-                },
-            ) => (None, Some(error.clone())),
-            (_, session) => (agent.renewal.error.as_deref().or(session.error()), None),
+        let (waits_for, error) = match (&agent.rejoin, agent.session.error()) {
+            (Some(RejoinStatus::Waiting(problem)), _) => (Some(problem), None),
+            (Some(RejoinStatus::Failed(problem)), _) => (None, Some(rejoin_text(problem))),
+            (Some(RejoinStatus::Accepted), Some(problem)) if problem.cause.is_rejection() => {
+                (None, Some(rejoin_text(problem)))
+            }
+            (_, session) => (agent.renewal.error.as_ref().or(session), None),
         };
         RejoinProgress {
             node_id: self.0.local_node().node_id,
             is_pending: matches!(agent.rejoin, Some(RejoinStatus::Waiting(_))),
             is_accepted: agent.rejoin == Some(RejoinStatus::Accepted),
             has_session: agent.session.is_registered(),
-            waits_for: waits_for.map(str::to_owned),
+            waits_for: waits_for.map(|problem| problem.text.clone()),
             error,
         }
     }
@@ -402,8 +399,10 @@ impl Store for DaemonCluster {
             // Ignore a timeout so that the client prints the new key. `waxseal status` shows a
             // warning.
             let _ = self.0.wait_until_unlockable(None).await;
-            for warning in Warning::messages(&self.0.unlock_warnings()) {
-                tracing::warn!("{warning}");
+            let manager_problems =
+                (self.0.view().manager()).map(|it| it.read(unlock_key::problems));
+            for warning in manager_problems.into_iter().flatten() {
+                tracing::warn!("{}", with_fix(&warning));
             }
         }
         Ok(applied)
@@ -533,7 +532,8 @@ fn cluster_error(error: ProposeError) -> ClusterError {
         ProposeError::Unknown | ProposeError::Undecided { .. } => {
             ClusterError::Unavailable(error.to_string())
         }
-        ProposeError::NoSpace { reason } => ClusterError::Storage(reason),
+        ProposeError::NoSpace { reason } => ClusterError::Storage(reason)
+            .hint("run `waxseal doctor` to see the fix before you restart a manager"),
         other => internal(other),
     }
 }

@@ -6,7 +6,10 @@
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
-use waxseal_api::ClusterError;
+use waxseal_api::{
+    ClusterError,
+    health::{fix, with_fix},
+};
 use waxseal_autolock::LocalNodeState;
 use waxseal_cluster::{
     Refusal, State,
@@ -52,9 +55,9 @@ pub(crate) async fn check_demotions(manager: &Manager, op: &Op) -> Result<(), Cl
     while let Some(node_id) = manager.read(waiting) {
         if Instant::now() >= deadline {
             let reason = manager.describe_demotion(&node_id);
-            return Err(ClusterError::Refused(Refusal::precondition(format!(
-                "{outcome}: {reason}"
-            ))));
+            return Err(ClusterError::Refused(
+                Refusal::precondition(format!("{outcome}: {reason}")).hint(fix(&reason.cause)),
+            ));
         }
         sleep(POLL_INTERVAL).await;
     }
@@ -82,7 +85,7 @@ impl Daemon {
             };
             if Instant::now() >= deadline || self.stopped.is_cancelled() {
                 return Err(ClusterError::Unavailable(if is_being_demoted(&node) {
-                    manager.describe_demotion(node_id)
+                    with_fix(&manager.describe_demotion(node_id))
                 } else {
                     format!("node {node_id} was promoted again before its demotion finished")
                 }));

@@ -104,7 +104,12 @@ impl Daemon {
                 // The caller timed out and was told to check the node's status for the result.
                 let addr = self.view().node_addr.clone();
                 self.clear_files();
-                self.enter_error_state(&mut control, chain_text(&error), &addr);
+                self.enter_error_state(
+                    &mut control,
+                    waxseal_cluster::problem::StartFailure::Other,
+                    chain_text(&error),
+                    &addr,
+                );
                 Err(error)
             }
             (Some(mut control), Err(error)) => {

@@ -11,16 +11,13 @@ use waxseal_cluster::{
     backup::{leave_refusal, protection},
     objects::{Actor, NodeRole, Reachability, UpdateNode, actor::Who, command::Op},
     plan::is_being_demoted,
+    problem::StateCopy,
     trust::unlock_key,
 };
 use waxseal_manager::{Leader, Manager, ProposeError};
 
 use crate::{
-    daemon::{
-        Control, Daemon,
-        join::cancel_join,
-        status::{next_steps::StateCopy, view::View},
-    },
+    daemon::{Control, Daemon, join::cancel_join, status::view::View},
     files::node_file::Phase,
     member::Member,
 };
@@ -86,7 +83,7 @@ impl Daemon {
                 return Err(ClusterError::LeaveRefused(LEAVE_LOCKED.to_owned()));
             }
             Control::Member(member) if member.local_manager.is_manager() && !force => {
-                if self.local_node().is_rejected {
+                if self.local_node().is_rejected() {
                     return Err(ClusterError::LeaveRefused(REJECTED.to_owned()));
                 }
                 return Err(manager_leave_error(
@@ -96,7 +93,7 @@ impl Daemon {
             Control::Member(member) if !force && member.agent.may_have_only_copy() => {
                 return Err(ClusterError::LeaveRefused(KEEPS_VALUES.to_owned()));
             }
-            Control::Error if !force && self.view().state_copy != StateCopy::None => {
+            Control::Error if !force && *self.view().state_copy() != StateCopy::None => {
                 let refused = failed_manager_leave_error(&self.view().error);
                 return Err(refused);
             }
@@ -123,7 +120,7 @@ impl Daemon {
             ClusterError::Internal(format!("cannot write to the data directory: {error}"))
         })?;
         let is_only_copy =
-            matches!(*control, Control::Error) && self.view().state_copy == StateCopy::Only;
+            matches!(*control, Control::Error) && *self.view().state_copy() == StateCopy::Only;
         if is_only_copy {
             return self.keep_files_and_leave(&mut control).await;
         }
@@ -314,7 +311,7 @@ fn manager_leave_error(manager: Option<&Manager>) -> ClusterError {
         None => format!("{MANAGER}{LOSE_CONSENSUS}{RESTORE}"),
         Some(manager) if is_demoted(manager) => format!(
             "this node can't leave yet: {}",
-            manager.describe_demotion(manager.node_id())
+            waxseal_api::health::with_fix(&manager.describe_demotion(manager.node_id()))
         ),
         Some(manager) => {
             let counts = match *manager.raft.leader().borrow() {

@@ -22,10 +22,17 @@ use time::OffsetDateTime;
 use tokio::{sync::Mutex, task::JoinHandle};
 use tokio_util::sync::CancellationToken;
 use waxseal_agent::Found;
-use waxseal_api::{ClusterError, RestoreRequest, RestoreSource, Restored};
+use waxseal_api::{
+    ClusterError, RestoreRequest, RestoreSource, Restored,
+    health::{fix, with_fix},
+};
 use waxseal_api_types::ErrorReason;
 use waxseal_autolock::{CollectedShares, LocalNodeEvent, LocalNodeState};
-use waxseal_cluster::{chain_text, objects::TaskStatus};
+use waxseal_cluster::{
+    chain_text,
+    objects::TaskStatus,
+    problem::{Cause, StartFailure},
+};
 use waxseal_manager::Manager;
 
 use crate::{
@@ -34,12 +41,9 @@ use crate::{
     daemon::{
         join::cancel_join,
         restore::restore_cluster,
-        status::{
-            next_steps::StateCopy,
-            view::{LEFT_BEHIND, LEFT_IN_TAKEOVER, View},
-        },
+        status::{state_copy, view::View},
     },
-    error::internal,
+    error::{command_error, internal},
     member::{Member, local_manager::LocalManager},
 };
 
@@ -145,7 +149,9 @@ impl Daemon {
         let failed = local_manager.failure();
         let local_manager = Arc::downgrade(local_manager);
         tokio::spawn(async move {
-            let Some(cause) = failed.await else { return };
+            let Some((failure, text)) = failed.await else {
+                return;
+            };
             let Some(daemon) = daemon.upgrade() else {
                 return;
             };
@@ -160,15 +166,24 @@ impl Daemon {
             }
             let addr = daemon.view().address();
             let failed = std::mem::replace(&mut *control, Control::Error);
-            daemon.enter_error_state(&mut control, cause, &addr);
+            daemon.enter_error_state(&mut control, failure, text, &addr);
             if let Control::Member(member) = failed {
                 member.stop(false).await;
             }
         });
     }
 
-    pub(crate) fn enter_error_state(&self, control: &mut Control, cause: String, addr: &str) {
-        tracing::error!(error = %cause, "the node is not running");
+    pub(crate) fn enter_error_state(
+        &self,
+        control: &mut Control,
+        failure: StartFailure,
+        text: String,
+        addr: &str,
+    ) {
+        let copy = state_copy::from_disk(&self.context.storage);
+        let problem = Cause::Failed { failure, copy }.problem(text);
+        let error = with_fix(&problem);
+        tracing::error!(%error, "the node is not running");
         *control = Control::Error;
         // If `node.pb` is unreadable, the node goes directly from inactive to error.
         let state = self
@@ -177,9 +192,9 @@ impl Daemon {
             .after(LocalNodeEvent::Fail)
             .unwrap_or(LocalNodeState::Error);
         self.set_view(View {
-            error: cause,
+            error,
             node_addr: addr.to_owned(),
-            state_copy: StateCopy::from_disk(&self.context.storage),
+            failure: Some(problem),
             ..View::bare(state)
         });
     }
@@ -279,7 +294,10 @@ impl Daemon {
             Control::Member(member) => member.agent.known_managers(),
             _ => return Err(ClusterError::NotInSwarm),
         };
-        finder.check(addr).await.map_err(ClusterError::Unavailable)
+        finder
+            .check(addr)
+            .await
+            .map_err(|problem| command_error(&problem))
     }
 
     /// Adds a manager's address to this node's agent and saves it for the next start.
@@ -357,20 +375,20 @@ impl Daemon {
         let view = self.view.load();
         match (view.manager(), view.state) {
             _ if view.is_moving => Err(ClusterError::Unavailable(view.error.clone())),
-            _ if view.is_left_in_takeover() => {
-                Err(ClusterError::Unavailable(LEFT_IN_TAKEOVER.to_owned()))
-            }
-            (Some(_), LocalNodeState::Active) if view.is_left_behind() => {
-                Err(ClusterError::Unavailable(format!(
-                    "The swarm does not have a leader for this manager: {LEFT_BEHIND}"
+            (Some(_), _) if let Some(problem) = view.left_behind() => Err(match problem.cause {
+                Cause::LeftBehind => ClusterError::Unavailable(format!(
+                    "The swarm does not have a leader for this manager: {}",
+                    with_fix(&problem)
                 ))
-                .because(ErrorReason::ManagerLeftBehind))
-            }
+                .because(ErrorReason::ManagerLeftBehind),
+                _ => ClusterError::blocked_by(&problem),
+            }),
             (Some(manager), LocalNodeState::Active) => match manager.raft.owned_elsewhere() {
                 None => Ok(manager),
                 Some(why) => Err(ClusterError::Unavailable(format!(
                     "This manager is not participating in the swarm: {why}"
-                ))),
+                ))
+                .hint(fix(&Cause::IdentityInUse))),
             },
             (None, LocalNodeState::Active) if view.is_manager() => {
                 let missing = view
@@ -379,6 +397,7 @@ impl Daemon {
                     .find_map(|it| it.missing_addresses());
                 Err(missing.map_or(ClusterError::Preparing, |why| {
                     ClusterError::Unavailable(format!("This manager is not running: {why}"))
+                        .hint(fix(&why.cause))
                 }))
             }
             (_, LocalNodeState::Pending)

@@ -17,6 +17,7 @@ use waxseal_ca::{
     CaKind, CaValidity, Checkpoint, CredentialsError, IssuerRules, LiveTls, NodeCredentials,
     NodeKey, TrustBundle, TrustError, TrustFloor, chain::ChainError,
 };
+use waxseal_cluster::problem::StartFailure;
 use waxseal_raft_store::{Disk, write_atomically};
 use zeroize::Zeroizing;
 
@@ -60,7 +61,7 @@ pub enum KeysError {
     Open {
         /// The file.
         path: PathBuf,
-        /// The cause, including a suggested fix.
+        /// The cause.
         source: OpenError,
     },
     /// A file cannot be read or written.
@@ -74,8 +75,7 @@ pub enum KeysError {
     /// The key file is missing.
     #[error(
         "{} is missing: it contains this node's private key and, on a manager, the keys for the \
-         Raft log; restore it from a backup, which can be older than the log as long as the \
-         unlock key hasn't changed since",
+         Raft log",
         path.display()
     )]
     NoKeyFile {
@@ -83,15 +83,13 @@ pub enum KeysError {
         path: PathBuf,
     },
     /// A certificate file is missing.
-    #[error("{} is missing; {help}", path.display())]
+    #[error("{} is missing", path.display())]
     Missing {
         /// The file.
         path: PathBuf,
-        /// A hint about where to find another copy.
-        help: &'static str,
     },
     /// The certificate doesn't match the key or the trusted roots.
-    #[error("cannot use {}; restore it from a backup", path.display())]
+    #[error("cannot use {}", path.display())]
     Certificate {
         /// The file.
         path: PathBuf,
@@ -101,7 +99,7 @@ pub enum KeysError {
     /// The root certificate cannot be used.
     #[error("cannot use {}{}", path.display(), match source {
         TrustError::NotValidYet { .. } | TrustError::Expired { .. } => " at the time shown by this host's clock",
-        _ => "; copy it from another node in the swarm",
+        _ => "",
     })]
     Root {
         /// The file.
@@ -111,8 +109,7 @@ pub enum KeysError {
     },
     /// The issuer rules are damaged or were written by a newer binary.
     #[error(
-        "cannot read {}, which lists the CAs that this node must no longer accept; restore it \
-         from a backup",
+        "cannot read {}, which lists the CAs that this node must no longer accept",
         path.display()
     )]
     Issuers {
@@ -164,12 +161,34 @@ impl KeysError {
         }
     }
 
-    /// Returns true if a file is permanently lost unless there is a backup.
-    pub(crate) fn is_loss(&self) -> bool {
+    /// Classifies the error for a node that can't start.
+    pub(crate) fn failure(&self) -> StartFailure {
+        let is_lost = self.is_lost_public_file();
         match self {
-            KeysError::Open { source, .. } => matches!(source, OpenError::Damaged { .. }),
-            KeysError::NoKeyFile { .. } | KeysError::Issuers { .. } | KeysError::Key(_) => true,
-            _ => self.is_lost_public_file(),
+            KeysError::Root { .. } | KeysError::Certificate { .. } if !is_lost => {
+                StartFailure::Clock
+            }
+            KeysError::Root { path, .. }
+            | KeysError::Missing { path }
+            | KeysError::Io { path, .. }
+                if is_lost && path.ends_with(ROOT) =>
+            {
+                StartFailure::LostRoot
+            }
+            KeysError::Open {
+                source: OpenError::TooNew { .. },
+                ..
+            } => StartFailure::NewerFormat,
+            KeysError::Open {
+                source: OpenError::Damaged { .. },
+                ..
+            }
+            | KeysError::NoKeyFile { .. }
+            | KeysError::Key(_) => StartFailure::LostKeyFile,
+            KeysError::Issuers { .. } => StartFailure::LostFile,
+            _ if is_lost => StartFailure::LostFile,
+            KeysError::Io { .. } => StartFailure::Disk,
+            _ => StartFailure::Other,
         }
     }
 }
@@ -329,7 +348,7 @@ impl Keys {
         now: OffsetDateTime,
     ) -> Result<Arc<NodeCredentials>, KeysError> {
         let path = self.dir.join(name);
-        let pem = read_certificates(&path, "restore it from a backup")?;
+        let pem = read_certificates(&path)?;
         let key = NodeKey::from_pkcs8_pem(self.file.node_key_pkcs8_pem().as_bytes())?;
         NodeCredentials::new_or_expired(pem.as_bytes(), key, trust, now)
             .map_err(|source| KeysError::Certificate { path, source })
@@ -635,7 +654,7 @@ pub(crate) fn new_raft_keys() -> Result<RaftKeys, KeysError> {
 
 fn read_trust(dir: &Path, now: OffsetDateTime) -> Result<TrustBundle, KeysError> {
     let path = dir.join(ROOT);
-    let pem = read_certificates(&path, "copy it from another node in the swarm")?;
+    let pem = read_certificates(&path)?;
     TrustBundle::from_pem_or_expired(pem.as_bytes(), now)
         .map_err(|source| KeysError::Root { path, source })
 }
@@ -675,11 +694,11 @@ fn read_bounded(path: &Path) -> Result<String, KeysError> {
     std::fs::read_to_string(path).map_err(io_error(path))
 }
 
-/// Reads a certificate file. `help` suggests where to find a copy if it is missing.
-fn read_certificates(path: &Path, help: &'static str) -> Result<Zeroizing<String>, KeysError> {
+/// Reads a certificate file.
+fn read_certificates(path: &Path) -> Result<Zeroizing<String>, KeysError> {
     let text = read_text(path)?;
     let path = path.to_owned();
-    text.ok_or(KeysError::Missing { path, help })
+    text.ok_or(KeysError::Missing { path })
 }
 
 /// Removes the byte order mark and carriage returns that editors on other systems may add.

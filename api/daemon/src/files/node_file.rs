@@ -165,13 +165,11 @@ pub(crate) enum NodeFileError {
         source: std::io::Error,
     },
     #[error(
-        "{} is damaged; restore it from a backup; on a manager, you can instead move the file \
-         away and restart the daemon to rebuild it from the Raft log",
+        "{} is damaged",
         path.display()
     )]
     Damaged { path: PathBuf },
-    #[error("{} has format {format}, but this binary supports only formats up to {NODE_FILE_FORMAT}; \
-         run the newer binary", path.display())]
+    #[error("{} has format {format}, but this binary supports only formats up to {NODE_FILE_FORMAT}", path.display())]
     TooNew { path: PathBuf, format: u32 },
 }
 

@@ -4,9 +4,9 @@ use std::{net::IpAddr, sync::Arc, time::Duration};
 
 use parking_lot::Mutex as SyncMutex;
 use tokio::sync::Mutex;
-use waxseal_api::{Warning, WarningCode};
+
 use waxseal_api_types::addresses::AddressChange;
-use waxseal_cluster::{chain_text, objects::AdvertisedAddresses};
+use waxseal_cluster::{chain_text, objects::AdvertisedAddresses, problem::Problem};
 
 use crate::{
     address::{Addresses, Host},
@@ -44,9 +44,10 @@ impl CurrentAddresses {
         self.current.lock().0.clone()
     }
 
-    /// See [`Host::source_fix`].
-    pub(crate) fn source_fix(&self, source: IpAddr) -> String {
-        self.current.lock().1.source_fix(source)
+    /// See [`Addresses::source_problem`].
+    pub(crate) fn source_problem(&self, source: IpAddr) -> Option<Problem> {
+        let (addresses, host) = &*self.current.lock();
+        addresses.source_problem(source, host)
     }
 
     pub(crate) fn set(&self, addresses: Addresses, host: &Host) {
@@ -121,17 +122,26 @@ impl LocalManager {
     }
 
     /// Describes the addresses that this node is waiting for.
-    pub(crate) fn missing_addresses(&self) -> Option<String> {
+    pub(crate) fn missing_addresses(&self) -> Option<Problem> {
         (self.addresses.get()).missing(self.is_manager(), self.context.gate.is_some())
     }
 
-    pub(crate) fn address_warnings(&self) -> Vec<Warning> {
-        let (addresses, host) = self.addresses.current.lock().clone();
-        let missing = self.missing_addresses();
-        let missing = missing.map(|text| WarningCode::AddressMissing.warning(text));
-        let displaced = addresses.displaced(&host).filter(|_| missing.is_none());
-        let displaced = displaced.map(|text| WarningCode::AddressNotRequested.warning(text));
-        missing.into_iter().chain(displaced).collect()
+    pub(crate) fn address_problem(&self) -> Option<Problem> {
+        self.missing_addresses().or_else(|| {
+            let (addresses, host) = &*self.addresses.current.lock();
+            addresses.displaced(host)
+        })
+    }
+
+    /// Returns the reason that this worker's addresses wouldn't work for a manager, if any.
+    pub(crate) fn promotion_problem(&self) -> Option<Problem> {
+        let (addresses, host) = &*self.addresses.current.lock();
+        let error = addresses
+            .promoted(host)
+            .err()
+            .filter(|_| !self.is_manager())?;
+        let text = format!("this node can't become a manager: {error}");
+        Some(error.obstacle().in_promotion().problem(text))
     }
 
     /// Follows changes to the host's interfaces until the member stops.

@@ -3,7 +3,7 @@
 use std::{io, net::IpAddr, sync::Arc};
 
 use futures::future::BoxFuture;
-use waxseal_agent::{IdentityStore, ManagerAddress};
+use waxseal_agent::{IdentityError, IdentityStore, ManagerAddress};
 use waxseal_ca::{Checkpoint, IssuerRules, NodeCredentials, Role, TrustBundle, TrustFloor};
 use waxseal_cluster::chain_text;
 
@@ -30,17 +30,20 @@ impl IdentityStore for LocalManager {
         &'a self,
         credentials: &'a Arc<NodeCredentials>,
         trust: &'a Arc<TrustBundle>,
-    ) -> BoxFuture<'a, io::Result<()>> {
+    ) -> BoxFuture<'a, Result<(), IdentityError>> {
         Box::pin(async move {
             let has_log_keys = self.keys.lock().await.file().raft.is_some();
-            let saved = match (credentials.identity().role, has_log_keys) {
-                (Role::Manager, false) => self.promote(credentials, trust).await,
-                (Role::Worker, true) => self.demote(credentials, trust).await,
-                (Role::Manager, true) | (Role::Worker, false) => {
-                    self.renew(credentials, trust).await
+            let (action, saved) = match (credentials.identity().role, has_log_keys) {
+                (Role::Manager, false) => {
+                    ("become a manager", self.promote(credentials, trust).await)
                 }
+                (Role::Worker, true) => ("become a worker", self.demote(credentials, trust).await),
+                (Role::Manager, true) | (Role::Worker, false) => (
+                    "save the new certificate",
+                    self.renew(credentials, trust).await,
+                ),
             };
-            saved.map_err(|error| io::Error::other(chain_text(&error)))
+            saved.map_err(|error| error.for_agent(action))
         })
     }
 

@@ -16,13 +16,16 @@ use tokio_util::sync::CancellationToken;
 use waxseal_agent::{LocalCa, ManagerAddress, SelfIssuedChain};
 use waxseal_autolock::Owner;
 use waxseal_ca::{IssuerRules, LiveTls, NodeCredentials, Role, TrustBundle};
-use waxseal_cluster::chain_text;
+use waxseal_cluster::{
+    chain_text,
+    problem::{Cause, Problem, StartFailure},
+};
 use waxseal_manager::{Manager, ManagerConfig, OwnCertificate, Start, StartError};
 
 use crate::{
     address::ManagerAddresses,
     context::DaemonContext,
-    error::MemberError,
+    error::{MemberError, raft_failure},
     files::{
         keys::{Keys, KeysError, new_raft_keys},
         node_file::{NodeFile, NodeFileError, Phase},
@@ -56,7 +59,7 @@ pub(crate) struct LocalManager {
     /// Held while a manager starts or stops.
     turn: Mutex<()>,
     /// The error from the last start attempt.
-    trouble: SyncMutex<Option<String>>,
+    trouble: SyncMutex<Option<Problem>>,
     pub(crate) addresses: CurrentAddresses,
     /// The addresses that the manager last started with.
     started_with: SyncMutex<Option<ManagerAddresses>>,
@@ -65,7 +68,7 @@ pub(crate) struct LocalManager {
     /// True if the cluster was recreated without this manager.
     pub(super) left_behind: AtomicBool,
     /// Set once if the manager stops unexpectedly, after which the node can't continue.
-    failed: watch::Sender<Option<String>>,
+    failed: watch::Sender<Option<(StartFailure, String)>>,
     /// Canceled when the member stops, which ends all of its background tasks.
     pub(crate) stopped: CancellationToken,
 }
@@ -129,7 +132,7 @@ impl LocalManager {
     }
 
     /// Returns the error from the last start attempt, if it failed.
-    pub(crate) fn start_error(&self) -> Option<String> {
+    pub(crate) fn start_error(&self) -> Option<Problem> {
         self.trouble.lock().clone()
     }
 
@@ -260,14 +263,17 @@ impl LocalManager {
     async fn launch(&self, start: Start) -> Result<(), MemberError> {
         let is_new_cluster = matches!(start, Start::ForceNew);
         let started = self.start_manager(start).await;
-        *self.trouble.lock() = started.as_ref().err().map(|error| chain_text(error));
+        *self.trouble.lock() = started
+            .as_ref()
+            .err()
+            .map(|error| Cause::ManagerNotRunning(error.failure()).problem(chain_text(error)));
         let manager = Arc::new(started?);
         let (failure, failed) = (manager.failure(), self.failed.clone());
         let stopped = self.stopped.clone();
         tokio::spawn(async move {
             let cause = stopped.run_until_cancelled(failure).await.flatten();
             if let Some(cause) = cause {
-                failed.send_replace(Some(chain_text(&*cause)));
+                failed.send_replace(Some((raft_failure(&cause), chain_text(&*cause))));
             }
         });
         self.manager.store(Some(manager));
@@ -388,7 +394,9 @@ impl LocalManager {
     }
 
     /// Completes with the cause if the manager stops unexpectedly.
-    pub(crate) fn failure(&self) -> impl Future<Output = Option<String>> + Send + use<> {
+    pub(crate) fn failure(
+        &self,
+    ) -> impl Future<Output = Option<(StartFailure, String)>> + Send + use<> {
         let mut failed = self.failed.subscribe();
         async move {
             let cause = failed.wait_for(Option::is_some).await.ok()?;

@@ -161,7 +161,9 @@ fn node(page: &mut Page, daemon: &Daemon, view: &View, manager: Option<&Manager>
     let help = "1 for the node's current state, 0 for the other states";
     page.gauges("waxseal_node_state", help, "state", states);
     let help = "Number of warnings shown by waxseal status";
-    page.gauge("waxseal_warnings", help, daemon.local_node().warnings.len());
+    let problems = daemon.local_node().problems;
+    let warnings = problems.iter().filter_map(waxseal_api::health::code);
+    page.gauge("waxseal_warnings", help, warnings.count());
     let ends = expiry::expirations(view).into_iter();
     let ends = ends.map(|(label, end)| (label, seconds(end)));
     let help = "Earliest expiration time in the node's chain, and for each kind of CA certificate";

@@ -161,7 +161,7 @@ fn sign(
     now: OffsetDateTime,
 ) -> Result<ApiCredentials, AnyError> {
     if let Some(ca) = authority.ca().filter(|ca| ca.validity.has_expired(now)) {
-        return Err(ca.describe(now).into());
+        return Err(waxseal_api::health::with_fix(&ca.expiration(now)).into());
     }
     let ca = AccessCa::from_pem(&authority.cert, &authority.key, now)?;
     Ok(ca.issue_api(hosts, now)?)

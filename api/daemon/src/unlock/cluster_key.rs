@@ -17,18 +17,12 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub(crate) enum FetchKeyError {
-    #[error(
-        "failed to get the cluster's unlock key from any manager: {last}; make sure that the \
-         managers have a leader"
-    )]
+    #[error("failed to get the cluster's unlock key from any manager: {last}")]
     NoResponse {
         /// The error from the last manager that was tried.
         last: String,
     },
-    #[error(
-        "the unlock key received from the managers is malformed; rotate it on a manager with \
-         `docker swarm unlock-key --rotate`"
-    )]
+    #[error("the unlock key received from the managers is malformed")]
     Malformed,
 }
 

@@ -9,7 +9,10 @@ use std::{
 };
 
 use waxseal_autolock::{MAX_SAVED_KEYS_BYTES, SavedKeys, SavedKeysError, UnlockKey};
-use waxseal_cluster::shell_word;
+use waxseal_cluster::{
+    chain_text,
+    problem::{Cause, Problem, UnlockFailure},
+};
 use waxseal_raft_store::{Disk, write_atomically};
 use zeroize::Zeroizing;
 
@@ -37,28 +40,20 @@ pub enum KeyLocation {
 #[non_exhaustive]
 pub(crate) enum KeyFileError {
     #[error(
-        "{} does not exist; create it with the key from an unlocked manager: (umask 077; waxseal \
-         swarm unlock-key -q >{})",
-        path.display(), shell_word(path)
+        "{} does not exist", path.display()
     )]
     Missing { path: PathBuf },
-    #[error(
-        "the daemon has no systemd credential named {name}; add \
-         LoadCredentialEncrypted={name}:FILE to the daemon's unit and restart it"
-    )]
+    #[error("the daemon has no systemd credential named {name}")]
     NoCredential { name: String },
-    #[error("{} is not a regular file; specify the file that contains the unlock key", path.display())]
+    #[error("{} is not a regular file", path.display())]
     NotAFile { path: PathBuf },
     #[error(
         "ignoring the key in {} because other users can read or modify the file (mode \
-         {mode:04o}); run chmod 600 {}, and rotate the key if someone may have read it",
-        path.display(), shell_word(path)
+         {mode:04o})", path.display()
     )]
     Permissions { path: PathBuf, mode: u32 },
     #[error(
-        "ignoring the key in {} because the file is owned by user {owner}, who can read it; run \
-         chown root {}",
-        path.display(), shell_word(path)
+        "ignoring the key in {} because the file is owned by user {owner}, who can read it", path.display()
     )]
     Owner { path: PathBuf, owner: u32 },
     #[error("failed to access {}", path.display())]
@@ -68,6 +63,23 @@ pub(crate) enum KeyFileError {
         path: PathBuf,
         source: SavedKeysError,
     },
+}
+
+impl From<KeyFileError> for Problem {
+    fn from(error: KeyFileError) -> Problem {
+        let text = |path: &Path| path.display().to_string();
+        let failure = match &error {
+            KeyFileError::Missing { path } => UnlockFailure::MissingFile { path: text(path) },
+            KeyFileError::NoCredential { name } => {
+                UnlockFailure::MissingCredential { name: name.clone() }
+            }
+            KeyFileError::NotAFile { .. } => UnlockFailure::NotAFile,
+            KeyFileError::Permissions { path, .. } => UnlockFailure::OpenFile { path: text(path) },
+            KeyFileError::Owner { path, .. } => UnlockFailure::ForeignFile { path: text(path) },
+            KeyFileError::Io { .. } | KeyFileError::Content { .. } => UnlockFailure::Other,
+        };
+        Cause::UnlockMethod(failure).problem(chain_text(&error))
+    }
 }
 
 impl fmt::Display for KeyLocation {
@@ -199,6 +211,8 @@ mod tests {
 
     use waxseal_raft_store::OsDisk;
 
+    use waxseal_api::health::with_fix;
+
     use super::*;
 
     fn key(byte: u8) -> UnlockKey {
@@ -219,7 +233,7 @@ mod tests {
         let text = key(1).to_text();
         for mode in [0o644, 0o640, 0o620, 0o602, 0o610] {
             let (_dir, path, place) = place(text.as_bytes(), mode);
-            let error = place.read().unwrap_err().to_string();
+            let error = with_fix(&place.read().unwrap_err().into());
             let remedy = format!("run chmod 600 '{}'", path.display());
             assert!(error.contains(&remedy), "{mode:o}: {error}");
             assert!(place.replace(&OsDisk, &[&key(2)]).is_err());
@@ -238,7 +252,7 @@ mod tests {
         let error = KeyLocation::File(dir.path().to_owned()).read().unwrap_err();
         assert_matches!(error, KeyFileError::NotAFile { .. });
         fs::remove_file(&path).unwrap();
-        let missing = place.read().unwrap_err().to_string();
+        let missing = with_fix(&place.read().unwrap_err().into());
         assert!(
             missing.contains("waxseal swarm unlock-key -q >'"),
             "{missing}"
@@ -287,7 +301,7 @@ mod tests {
         let here = credential(Some(dir.path().to_owned()));
         assert_eq!(here.read().unwrap().keys(), [key(1)]);
         assert!(!here.replace(&OsDisk, &[&key(2)]).unwrap());
-        let error = credential(None).read().unwrap_err().to_string();
+        let error = with_fix(&credential(None).read().unwrap_err().into());
         assert!(
             error.contains("LoadCredentialEncrypted=unlock key:"),
             "{error}"

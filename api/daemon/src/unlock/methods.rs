@@ -6,6 +6,7 @@ use std::{
 };
 
 use parking_lot::Mutex;
+use waxseal_cluster::problem::{Cause, Problem, UnlockFailure};
 use waxseal_manager::UnlockTest;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -35,10 +36,15 @@ impl UnlockMethod {
     }
 }
 
+/// Returns the problem of an unlock method for which there is no specific fix.
+pub(crate) fn failed(text: impl Into<String>) -> Problem {
+    Cause::UnlockMethod(UnlockFailure::Other).problem(text)
+}
+
 /// The state of the unlock methods, readable without waiting.
 #[derive(Default)]
 pub(crate) struct UnlockMethodStates {
-    problems: Mutex<BTreeMap<UnlockMethod, String>>,
+    problems: Mutex<BTreeMap<UnlockMethod, Problem>>,
     /// True if this node's keys are sealed with an unlock key.
     is_sealed: AtomicBool,
     /// True if the other managers may unlock this one.
@@ -50,7 +56,7 @@ pub(crate) struct UnlockMethodStates {
 
 impl UnlockMethodStates {
     /// Sets or clears a method's problem. Returns true if it changed.
-    pub(crate) fn set(&self, method: UnlockMethod, problem: Option<String>) -> bool {
+    pub(crate) fn set(&self, method: UnlockMethod, problem: Option<Problem>) -> bool {
         let mut problems = self.problems.lock();
         match problem {
             None => problems.remove(&method).is_some(),
@@ -62,7 +68,7 @@ impl UnlockMethodStates {
         }
     }
 
-    pub(crate) fn problem(&self, method: UnlockMethod) -> Option<String> {
+    pub(crate) fn problem(&self, method: UnlockMethod) -> Option<Problem> {
         self.problems.lock().get(&method).cloned()
     }
 

@@ -9,6 +9,6 @@ pub(crate) mod running_save;
 mod settings;
 
 pub use key_file::KeyLocation;
-pub(crate) use methods::{UnlockMethod, UnlockMethodStates};
+pub(crate) use methods::{UnlockMethod, UnlockMethodStates, failed};
 pub use settings::UnlockSettings;
 pub use waxseal_sources::{CommandLine, CommandLineError};

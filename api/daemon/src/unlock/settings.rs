@@ -1,9 +1,16 @@
 //! The unlock methods that the operator configured.
 
 use waxseal_autolock::{SavedKeys, UnlockKey};
-use waxseal_cluster::{chain_text, shell_word};
+use waxseal_cluster::{
+    chain_text,
+    problem::{Cause, KeyStore, Problem, UnlockFailure},
+};
 
-use super::{CommandLine, command, key_file::KeyLocation, methods::UnlockMethod};
+use super::{
+    CommandLine, command,
+    key_file::KeyLocation,
+    methods::{UnlockMethod, failed},
+};
 
 const PEERS_PROTECTION: &str = "a stolen disk stays locked, unless the thief starts it at this \
     manager's address, with the same hardware ID, soon after this manager goes offline";
@@ -46,66 +53,47 @@ impl UnlockSettings {
     }
 
     /// Fetches the keys that an unlock method currently provides.
-    pub(crate) async fn fetch(&self, method: UnlockMethod) -> Result<Vec<UnlockKey>, String> {
+    pub(crate) async fn fetch(&self, method: UnlockMethod) -> Result<Vec<UnlockKey>, Problem> {
         match (method, &self.key_file, &self.command) {
             (UnlockMethod::KeyFile, Some(place), _) => {
                 // The file may be on a network file system that hangs.
                 let place = place.clone();
                 let read = tokio::task::spawn_blocking(move || place.read()).await;
-                let read = read.map_err(|error| error.to_string())?;
-                read.map(SavedKeys::into_keys)
-                    .map_err(|error| chain_text(&error))
+                let read = read.map_err(|error| failed(error.to_string()))?;
+                Ok(read?.into_keys())
             }
             (UnlockMethod::Command, _, Some(command)) => {
                 let fetched = command::fetch(command).await;
                 fetched
                     .map(SavedKeys::into_keys)
-                    .map_err(|error| chain_text(&error))
+                    .map_err(|error| failed(chain_text(&error)))
             }
-            _ => Err("this unlock method is disabled".to_owned()),
+            _ => Err(failed("this unlock method is disabled")),
         }
     }
 
-    /// Returns the message for a method that provides a wrong or outdated key.
-    pub(crate) fn outdated(&self, method: UnlockMethod, is_locked: bool) -> String {
+    /// Returns the problem of a method that provides a wrong or outdated key.
+    pub(crate) fn outdated(&self, method: UnlockMethod, is_locked: bool) -> Problem {
         let from = self
             .describe(method)
             .map_or_else(String::new, |(from, _)| from);
-        let remedy = self.renewal_hint(method);
-        if is_locked {
-            format!(
-                "{from} does not unlock this manager, possibly because the unlock key was \
-                 rotated; run `waxseal unlock` on this node with the key that was current when it \
-                 stopped; {remedy}"
-            )
-        } else {
-            format!(
-                "{from} is not the current unlock key, so this manager will stay locked after a \
-                 restart; {remedy}"
-            )
-        }
-    }
-
-    /// Returns advice on how to update a method with the current key.
-    fn renewal_hint(&self, method: UnlockMethod) -> String {
-        match (method, &self.key_file) {
-            _ if self.save_command.is_some() && !self.is_file(method) => {
-                "the daemon will run its save command to store the current key".to_owned()
+        let store = match (method, &self.key_file) {
+            _ if self.save_command.is_some() && !self.is_file(method) => KeyStore::Saved,
+            (UnlockMethod::KeyFile, Some(KeyLocation::File(path))) => KeyStore::File {
+                path: path.display().to_string(),
+            },
+            (UnlockMethod::KeyFile, Some(KeyLocation::Credential { name, .. })) => {
+                KeyStore::Credential { name: name.clone() }
             }
-            (UnlockMethod::KeyFile, Some(KeyLocation::File(path))) => format!(
-                "the daemon updates the file if it contains only keys; otherwise, run (umask 077; \
-                 waxseal swarm unlock-key -q >{})",
-                shell_word(path)
-            ),
-            (UnlockMethod::KeyFile, Some(KeyLocation::Credential { name, .. })) => format!(
-                "run waxseal swarm unlock-key -q | systemd-creds encrypt --name={} - FILE, \
-                 where FILE is the path in the daemon's unit, and restart the daemon",
-                shell_word(name)
-            ),
-            _ => "store the output of waxseal swarm unlock-key -q where the command can find it, \
-                 or set --unlock-key-save-command to do that automatically"
-                .to_owned(),
-        }
+            _ => KeyStore::Other,
+        };
+        let effect = if is_locked {
+            "does not unlock this manager, possibly because the unlock key was rotated"
+        } else {
+            "is not the current unlock key, so this manager will stay locked after a restart"
+        };
+        Cause::UnlockMethod(UnlockFailure::WrongKey { store, is_locked })
+            .problem(format!("{from} {effect}"))
     }
 
     fn is_file(&self, method: UnlockMethod) -> bool {

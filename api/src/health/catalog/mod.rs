@@ -1,6 +1,14 @@
 //! The severity, audience, title, and fix for each code. The rules add details that apply to one
 //! cluster, and `docs/reference/findings.md` is generated from the entries.
 
+/// Builds a list of steps from string literals and formatted strings.
+macro_rules! steps {
+    ($($step:expr),* $(,)?) => { vec![$(String::from($step)),*] };
+}
+
+mod host;
+mod lockout;
+mod membership;
 mod problems;
 mod steps;
 
@@ -9,8 +17,15 @@ use waxseal_api_types::{
     findings::{Finding, Severity},
 };
 
-pub(crate) use self::steps::next_steps;
-pub use self::{problems::manager_warning, steps::Situation};
+pub(crate) use self::{
+    lockout::{lockout_step, status_message},
+    problems::{code, describe, steps as specific_steps},
+    steps::{blocker, next_steps},
+};
+pub use self::{
+    membership::repair,
+    problems::{fix, with_fix},
+};
 use super::subject;
 
 /// Where a finding comes from, and which roles see it.
@@ -56,7 +71,7 @@ pub fn finding(code: Code, explanation: impl Into<String>) -> Finding {
 
 /// Returns true if a node's warning with this code describes that node. Other warnings describe the
 /// cluster, so every manager has them already.
-pub fn is_about_reporter(code: Code) -> bool {
+pub(super) fn is_about_reporter(code: Code) -> bool {
     entry(code).audience == Audience::Host
 }
 
@@ -110,8 +125,9 @@ pub(super) fn entry(code: Code) -> Entry {
         Code::ManagerLocked => (Critical, Public, "", "This manager is locked",
             "run waxseal unlock on that manager; after a power failure, unlock a majority of the \
              managers"),
-        Code::NoQuorum => (Critical, Public, "manager ls", "The cluster has no leader",
-            "start and unlock a majority of the managers"),
+        Code::NoQuorum => (Critical, Public, "manager ls", "This manager can't find a leader",
+            "if another manager still works, use it, and repair this one's network; otherwise, \
+             start and unlock a majority of the managers"),
         Code::CheckIncomplete => (Critical, Public, "manager ls", "Some checks couldn't run",
             "check again; if the leader still doesn't respond, repair the network between the \
              managers"),
@@ -254,12 +270,13 @@ pub(super) fn entry(code: Code) -> Entry {
         Code::LowDiskSpace => (Critical, Host, "", "A disk is full or failing",
             "free up space on that disk, or repair it; you don't need to restart the daemon"),
         Code::MemoryUnprotected => (Notice, Host, "",
-            "Memory isn't fully protected", "turn on memfd_secret in that host's kernel"),
+            "Memory isn't fully protected", 
+            "boot that host with Linux 5.14 or later and the parameter secretmem.enable=1"),
         Code::ReadDetectionOff => (Warning, Host, "", "A node can't detect reads",
             "on that node, raise fs.inotify.max_user_instances or fs.inotify.max_user_watches \
              with sysctl -w; the daemon tries again every few seconds"),
         Code::LeftoverState => (Warning, Host, "",
-            "Files from an earlier cluster remain", "remove the files"),
+            "Files from an earlier cluster remain", "remove the files when you no longer need them"),
         Code::DataDirectoryOpen => (Warning, Host, "",
             "Other users have access to a data directory",
             "make the daemon's user the owner of that path, and set its mode to 700; if its file \
@@ -267,7 +284,7 @@ pub(super) fn entry(code: Code) -> Entry {
         Code::StateAppearedLate => (Critical, Host, "",
             "The daemon hasn't loaded its state", "restart that node's daemon"),
         Code::EngineUnavailable => (Critical, Host, "", "Docker Engine is unavailable",
-            "start or restart that node's Docker Engine"),
+            "start or restart that node's Docker Engine; journalctl -u docker shows its log"),
         Code::EngineLiveRestore => (Critical, Host, "", "Docker Engine has live-restore turned on",
             "if that node's dockerd has the --live-restore flag, remove it and restart the engine; \
              otherwise, set live-restore to false in /etc/docker/daemon.json, and run systemctl \
@@ -280,17 +297,16 @@ pub(super) fn entry(code: Code) -> Entry {
             "make sure that a majority of the managers is running and unlocked, and that this \
              node can reach them"),
         Code::RenewalFailed => (Critical, Host, "ca status", "A node can't renew its certificate",
-            "on that node, make sure that the disk has space and the clock is correct; if the \
-             error comes from the CA, fix the CA"),
+            "on that node, run waxseal doctor to see the fix for this cause"),
         Code::RejoinPending => (Critical, Admin, "", "This node is trying to rejoin",
-            "check this host's clock; if the node is waiting for approval, find its key with \
-             waxseal node returns on a manager, and run waxseal node approve"),
+            "if the node is waiting for approval, run waxseal node returns on a manager; if it \
+             doesn't trust the managers, run waxseal node rejoin on it"),
         Code::InstructionIgnored => (Warning, Host, "", "A node ignored its manager's settings",
             "upgrade that node to the managers' version, or correct the setting that it ignored"),
         Code::IdentityRenewalOverdue => (Critical, Host, "identity status",
             "A task's identity isn't being renewed",
-            "on that node, restore the connection to the managers; if the identity still isn't \
-             renewed, replace the task"),
+            "on that node, restore the connection to the managers, which must be unlocked and have \
+             a leader; if the identity still isn't renewed, replace the task"),
         Code::IdentityMountUnlabeled => (Critical, Host, "", "SELinux blocks service identities",
             "drain that node, wait for its tasks to stop, and make it active again; if this \
              finding returns, let the daemon's SELinux domain mount file systems as \
@@ -355,7 +371,7 @@ pub(super) fn entry(code: Code) -> Entry {
              shares"),
         Code::UnlockKeyOutdated => (Warning, Admin, "manager ls",
             "A manager has an old unlock key",
-            "start or unlock that manager, and keep the previous key until then; if it is already \
+            "start or unlock that manager, and keep the previous key until then, because you may need it; if it is already \
              running, free up space on its disk, or repair the disk"),
         Code::UnlockKeyNotSaved => (Warning, Admin, "", "A manager couldn't save the unlock key",
             "repair that manager's key file or save command; waxseal status on that manager shows \

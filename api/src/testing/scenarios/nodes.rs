@@ -241,8 +241,9 @@ async fn the_raft_group_is_shown_with_and_without_a_leader() {
         ],
         leader: Some(own.clone()),
         lag: Some(7),
-        warnings: vec![
-            crate::WarningCode::RaftDiskFull.warning("the disk of manager third is full"),
+        problems: vec![
+            waxseal_cluster::problem::Cause::LogDiskFull
+                .problem("the disk of manager third is full"),
         ],
     };
     for (index, status) in [(0, 503), (2, 200)] {
@@ -257,7 +258,9 @@ async fn the_raft_group_is_shown_with_and_without_a_leader() {
     assert_eq!(shown["quorum"], json!({"voters": 3, "needed": 2}));
     assert_eq!(
         shown["warnings"],
-        json!(["the disk of manager third is full"])
+        json!([
+            "the disk of manager third is full; free up space on that disk; you don't need to restart the daemon"
+        ])
     );
     assert_eq!(
         shown["managers"][0],

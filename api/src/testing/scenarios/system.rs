@@ -337,7 +337,8 @@ async fn bodies_have_a_size_limit() {
 async fn info_contains_warnings() {
     let cluster = FakeCluster::manager().await;
     cluster.set_local(|local| {
-        local.warnings = vec![crate::WarningCode::Tls12Allowed.warning("TLS 1.2 is accepted")]
+        local.problems =
+            vec![waxseal_cluster::problem::Cause::Tls12Allowed.problem("TLS 1.2 is accepted")]
     });
     let info = Client::of(&cluster).get("/info").await.json();
     let warnings: Vec<_> = info["Warnings"]
@@ -347,7 +348,7 @@ async fn info_contains_warnings() {
         .map(|w| w.as_str().unwrap())
         .collect();
     assert!(warnings[0].contains("socket has root access to this host"));
-    assert_eq!(warnings[1], "WARNING: TLS 1.2 is accepted");
+    assert!(warnings[1].starts_with("WARNING: TLS 1.2 is accepted; remove --tls12"));
     assert!(info["Swarm"]["Cluster"].get("JoinTokens").is_none());
 }
 
@@ -409,10 +410,16 @@ async fn health_checks_report_whether_the_node_works() {
         ..ManagerGroup::default()
     });
     cluster.set_local(|local| {
-        local.warnings = vec![crate::WarningCode::LowDiskSpace.warning("the disk is full")]
+        local.problems =
+            vec![waxseal_cluster::problem::Cause::LowDiskSpace.problem("the disk is full")]
     });
     let well = probe(200, "healthy").await;
-    assert_eq!(well["warnings"], json!(["the disk is full"]));
+    assert!(
+        well["warnings"][0]
+            .as_str()
+            .unwrap()
+            .starts_with("the disk is full; free up space")
+    );
     cluster.set_local(|local| (local.control_available, local.entering) = (false, true));
     probe(503, "starting").await;
     cluster.set_local(|local| local.entering = false);

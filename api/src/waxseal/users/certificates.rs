@@ -50,7 +50,9 @@ pub(super) async fn issue(
     let mut not_after = now.saturating_add(ttl).truncate_to_second();
     if let Some(ca) = api.read(|state| state.access_authority()?.ca()).await? {
         if ca.validity.has_expired(now) {
-            return Err(ApiError::new(StatusCode::CONFLICT, ca.describe(now)).into());
+            let expired = ca.expiration(now);
+            let error = ApiError::new(StatusCode::CONFLICT, expired.text);
+            return Err(error.hint(crate::health::fix(&expired.cause)).into());
         }
         not_after = not_after.min(ca.validity.not_after);
     }

@@ -7,12 +7,15 @@ use tokio::time as timer;
 use tonic::{Code, Request, Status};
 use tracing::{debug, info};
 use waxseal_ca::{
-    CredentialsError, KeyError, NodeCredentials, NodeKey, Purpose, TrustBundle, chain_from_pem,
-    verify_chain,
+    ChainError, CredentialsError, KeyError, NodeCredentials, NodeKey, Purpose, TrustBundle,
+    chain_from_pem, verify_chain,
 };
-use waxseal_cluster::objects::{Availability, IssuanceState};
+use waxseal_cluster::{
+    objects::{Availability, IssuanceState},
+    problem::Obstacle,
+};
 use waxseal_wire::{
-    ManagerChannel, Reason, announce_features, engine_text, peer_text,
+    ManagerChannel, Reason, announce_features, engine_text, obstacle_in, peer_text, problem_text,
     swarmkit::{IssueNodeCertificateRequest, NodeCertificateStatusRequest},
 };
 
@@ -35,16 +38,16 @@ pub enum CertificateError {
     #[error("{}", engine_text(.0))]
     Unavailable(Status),
     /// The manager failed to sign the certificate.
-    #[error("the manager could not sign the certificate: {reason}; see the manager's log")]
+    #[error("the manager could not sign the certificate: {reason}")]
     NotSigned {
         /// The reason that the manager reported.
         reason: String,
     },
     /// This node has since sent another request, and the response belongs to that request.
-    #[error("the manager responded to a different certificate request from this node; try again")]
+    #[error("the manager responded to a different certificate request from this node")]
     Superseded,
     /// The manager's response is missing a required field.
-    #[error("the manager's response has no {missing}; upgrade the manager")]
+    #[error("the manager's response has no {missing}")]
     Incomplete {
         /// The missing field.
         missing: &'static str,
@@ -58,6 +61,33 @@ pub enum CertificateError {
 }
 
 impl CertificateError {
+    pub(crate) fn obstacle(&self) -> Obstacle {
+        match self {
+            CertificateError::Refused(status) | CertificateError::Unavailable(status) => {
+                obstacle_in(status)
+            }
+            CertificateError::Unusable(CredentialsError::Chain(
+                ChainError::NotValidYet { .. }
+                | ChainError::Expired { .. }
+                | ChainError::NoValidRoot { .. },
+            )) => Obstacle::Clock,
+            CertificateError::NotSigned { .. } | CertificateError::Unusable(_) => {
+                Obstacle::NotSigned
+            }
+            _ => Obstacle::Other,
+        }
+    }
+
+    /// Returns the message for a member, which doesn't have to match Docker's like a join's does.
+    pub(crate) fn text(&self) -> String {
+        match self {
+            CertificateError::Refused(status) | CertificateError::Unavailable(status) => {
+                problem_text(status)
+            }
+            error => error.to_string(),
+        }
+    }
+
     /// Returns true if the same request may succeed later or on another manager.
     pub(crate) fn is_temporary(&self) -> bool {
         match self {

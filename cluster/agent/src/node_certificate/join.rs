@@ -104,16 +104,40 @@ pub enum JoinError {
 /// Formats a connection failure with Docker Engine's wording, which clients recognize.
 fn dial_text(error: &DialError) -> String {
     let DialError { address, cause } = error;
-    let why = match cause {
-        Unreachable::Refused => format!("dial tcp {address}: connect: connection refused"),
-        Unreachable::Timeout => format!("dial tcp {address}: i/o timeout"),
-        _ => return error.to_string(),
+    let (why, hint) = match cause {
+        Unreachable::Refused => (
+            "connect: connection refused",
+            "check that a manager is running there and that the address and port match the output \
+             of `docker swarm join-token worker`",
+        ),
+        Unreachable::Timeout => (
+            "i/o timeout",
+            "check the address and make sure that a firewall isn't blocking traffic between the \
+             hosts",
+        ),
+        Unreachable::CaExpired(_) => {
+            return format!(
+                "{error}; run `waxseal status` on that manager to see how to replace the certificate"
+            );
+        }
+        _ => {
+            return format!("{error}; check that the address belongs to a manager in this cluster");
+        }
     };
     format!(
         "rpc error: code = Unavailable desc = connection error: desc = \"transport: Error while \
-         dialing {why}\"; {}",
-        cause.hint()
+         dialing dial tcp {address}: {why}\"; {hint}"
     )
+}
+
+/// Returns the error for a manager whose certificate isn't valid according to this host's clock.
+fn invalid_now(skew: &str) -> JoinError {
+    JoinError::Clock {
+        skew: format!(
+            "{skew}; correct this host's clock, then try again; if the clock is right, restart the \
+             manager so that it renews its certificate"
+        ),
+    }
 }
 
 fn token_text(error: &TokenError) -> String {
@@ -365,7 +389,7 @@ fn from_certificate_error(error: CertificateError) -> JoinError {
             _ => None,
         };
         if let Some(skew) = skew {
-            return JoinError::Clock { skew };
+            return invalid_now(&skew);
         }
     }
     JoinError::Certificate(error)
@@ -373,7 +397,7 @@ fn from_certificate_error(error: CertificateError) -> JoinError {
 
 fn unreachable(error: DialError) -> JoinError {
     match error.cause {
-        Unreachable::Clock { skew } => JoinError::Clock { skew },
+        Unreachable::Clock { skew } => invalid_now(&skew),
         _ => JoinError::Unreachable(error),
     }
 }

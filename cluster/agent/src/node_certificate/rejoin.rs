@@ -19,8 +19,10 @@ use waxseal_ca::{
     reclaim::ReclaimStatement,
     root_path::{RootPathError, follow_root_path},
 };
+use waxseal_cluster::problem::Obstacle;
 use waxseal_wire::{
-    Credentials, DialError, ManagerChannel, Reason, Unreachable, engine_text, peer_text,
+    Credentials, DialError, ManagerChannel, Reason, Unreachable, obstacle_in, peer_text,
+    problem_text,
     waxseal::{PathRequest, ReclaimRequest, ReclaimResponse, reclaim_response::Outcome},
 };
 
@@ -38,55 +40,40 @@ use crate::{
 /// An error from rejoining the cluster.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum RejoinError {
-    #[error("no manager addresses are known; add one with `waxseal manager peer HOST:2377`")]
+    #[error("no manager addresses are known")]
     NoManager,
     #[error(transparent)]
     Unreachable(#[from] DialError),
     #[error(
         "the managers do not support rejoining with an invalid certificate, which is also true of \
-         stock Docker Engines; run `docker swarm leave --force` on this node, then join again \
-         with a token"
+         stock Docker Engines"
     )]
     Unsupported,
-    #[error("the server at that address is not a manager in this cluster; check the address")]
+    #[error("the server at that address is not a manager in this cluster")]
     OtherServer,
-    #[error(
-        "the manager belongs to a different cluster ({found}); check that the manager addresses \
-         are correct"
-    )]
+    #[error("the manager belongs to a different cluster ({found})")]
     OtherCluster { found: String },
-    #[error(
-        "the manager's root is not signed by the root that this node trusts: {0}; check that the \
-         manager belongs to this cluster, and then run `waxseal node rejoin` on a worker, or run \
-         `docker swarm leave --force` on a manager and join again"
-    )]
+    #[error("the manager's root is not signed by the root that this node trusts: {0}")]
     Path(#[from] RootPathError),
-    #[error(
-        "the manager at {0} has older trust records than this node; wait for it to catch up, or \
-         start the other managers. If it was restored from a backup, run `waxseal node rejoin` on \
-         a worker; a manager must leave and join again"
-    )]
+    /// The manager has no cross-signed certificates that start at this node's root.
+    #[error("{}", problem_text(.0))]
+    NoPath(tonic::Status),
+    #[error("the manager at {0} has older trust records than this node")]
     Behind(String),
-    #[error(
-        "this node can't verify the CA of the manager at {0}; if the node missed `waxseal ca \
-         rotate --compromised`, or the cluster was restored from a backup, run `waxseal node \
-         rejoin` on a worker, or run `docker swarm leave --force` on a manager and join again"
-    )]
+    #[error("this node can't verify the CA of the manager at {0}")]
     Unproven(String),
-    #[error("cannot save the cluster's trust records: {0}; free up disk space or repair the disk")]
+    #[error("cannot save the cluster's trust records: {0}")]
     Store(#[source] std::io::Error),
     /// An operator must approve the node.
     #[error("{0}")]
     Waiting(String),
-    #[error("{}", engine_text(.0))]
+    #[error("{}", problem_text(.0))]
     Call(tonic::Status),
-    #[error(transparent)]
+    #[error("{}", .0.text())]
     Certificate(#[from] CertificateError),
     #[error(transparent)]
     Key(#[from] KeyError),
-    #[error(
-        "the connection does not support proving possession of the old key; upgrade the manager"
-    )]
+    #[error("the connection does not support proving possession of the old key")]
     NoBinding,
     #[error(transparent)]
     Join(#[from] JoinError),
@@ -106,6 +93,28 @@ pub(crate) enum RejoinError {
 }
 
 impl RejoinError {
+    pub(crate) fn obstacle(&self) -> Obstacle {
+        use RejoinError as Error;
+        match self {
+            Error::NoManager => Obstacle::NoManager,
+            Error::Unreachable(error) => error.obstacle(),
+            Error::Unsupported => Obstacle::CannotRejoin,
+            Error::OtherServer | Error::OtherCluster { .. } => Obstacle::WrongServer,
+            Error::Path(_) | Error::NoPath(_) | Error::Behind(_) | Error::Unproven(_) => {
+                Obstacle::Untrusted
+            }
+            Error::Store(_) => Obstacle::Disk,
+            Error::Waiting(_) => Obstacle::AwaitsApproval,
+            Error::Call(status) => obstacle_in(status),
+            Error::Certificate(error) => error.obstacle(),
+            Error::Key(_) | Error::NoBinding => Obstacle::Other,
+            // Only `waxseal node rejoin` gets these, and their messages say how to run it again.
+            Error::Join(_) | Error::NotAWorker | Error::TokenIgnored | Error::Compromised => {
+                Obstacle::Other
+            }
+        }
+    }
+
     pub(crate) fn is_waiting(&self) -> bool {
         matches!(self, RejoinError::Waiting(_))
     }
@@ -113,7 +122,10 @@ impl RejoinError {
     /// Returns true if any other manager would give the same response.
     pub(crate) fn is_final(&self) -> bool {
         match self {
-            RejoinError::Waiting(_) | RejoinError::Certificate(_) | RejoinError::Key(_) => true,
+            RejoinError::Waiting(_)
+            | RejoinError::NoPath(_)
+            | RejoinError::Certificate(_)
+            | RejoinError::Key(_) => true,
             RejoinError::Call(status) if Reason::of(status) == Some(Reason::TryAgain) => false,
             RejoinError::Call(status) => !matches!(
                 status.code(),
@@ -379,7 +391,10 @@ async fn fetch_root_path(
     };
     let mut root_path = channel.root_path();
     let response = call_with_timeout(request, |request| root_path.path(request)).await;
-    let response = response.map_err(from_status)?;
+    let response = response.map_err(|status| match (status.code(), Reason::of(&status)) {
+        (tonic::Code::FailedPrecondition, None) => RejoinError::NoPath(status),
+        _ => from_status(status),
+    })?;
     let (rules, now) = (tls.issuer_rules(), tls.clock().now());
     let trust = follow_root_path(&held, &response.steps, &response.root, &rules, now)?;
     Ok(Arc::new(trust))

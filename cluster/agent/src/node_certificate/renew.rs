@@ -1,6 +1,6 @@
 //! Renews this node's certificate, or rejoins if the certificate is no longer accepted.
 
-use std::{future::pending, io, sync::Arc, time::Duration};
+use std::{future::pending, sync::Arc, time::Duration};
 
 use futures::FutureExt;
 use time::OffsetDateTime;
@@ -9,10 +9,11 @@ use tracing::{debug, info, warn};
 use waxseal_ca::{
     ChainError, NodeCredentials, Role, TrustBundle, TrustError, next_renewal, renewal_backoff,
 };
-use waxseal_cluster::objects::{Availability, IssuanceState, Node, NodeRole};
-use waxseal_wire::{
-    DialError, ManagerChannel, Reason, peer_text, swarmkit::GetRootCaCertificateRequest,
+use waxseal_cluster::{
+    objects::{Availability, IssuanceState, Node, NodeRole},
+    problem::{Attempt, Obstacle, Problem},
 };
+use waxseal_wire::{DialError, ManagerChannel, peer_text, swarmkit::GetRootCaCertificateRequest};
 
 use crate::{
     context::AgentContext,
@@ -23,7 +24,7 @@ use crate::{
     random::random,
     session::is_stock,
     status::AgentStatus,
-    store::SelfIssuedChain,
+    store::{IdentityError, SelfIssuedChain},
 };
 
 /// Delay before a requested renewal, in case the manager makes more changes to this node.
@@ -44,55 +45,65 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(120);
 
 #[derive(Debug, thiserror::Error)]
 enum RenewError {
-    #[error("no manager addresses are known; add one with `waxseal manager peer HOST:2377`")]
+    #[error("no manager addresses are known")]
     NoManager,
     #[error(transparent)]
     Unreachable(#[from] DialError),
-    #[error(transparent)]
+    #[error("{}", .0.text())]
     Certificate(#[from] CertificateError),
-    #[error("no certificate was issued within 2 min; see the manager's log")]
+    #[error("no certificate was issued within 2 min")]
     Timeout,
     #[error(
         "the manager issued a certificate for node {node_id} in cluster {cluster_id} instead of \
-         this node; check the manager's address"
+         this node"
     )]
     OtherNode { node_id: String, cluster_id: String },
-    #[error(
-        "Docker promoted this node, which can't be a Docker manager; run `docker swarm leave` here, \
-         remove the node with `docker node rm --force`, and join again as a worker"
-    )]
+    #[error("Docker promoted this node, which can't be a Docker manager")]
     PromotedByDocker,
-    #[error("cannot save the new certificate: {0}; free up disk space or repair the disk")]
-    Store(#[source] io::Error),
+    #[error(transparent)]
+    Identity(#[from] IdentityError),
     #[error("this node's current certificate does not chain to the manager's roots: {0}")]
     Trust(#[from] ChainError),
     #[error("the manager's roots cannot be used: {0}")]
     Root(#[from] TrustError),
-    #[error("{}", waxseal_wire::engine_text(.0))]
+    #[error("{}", waxseal_wire::problem_text(.0))]
     Call(tonic::Status),
     #[error(transparent)]
     Rejoin(#[from] RejoinError),
 }
 
 impl RenewError {
-    fn is_unknown_node(&self) -> bool {
-        let RenewError::Rejoin(RejoinError::Call(status)) = self else {
-            return false;
+    fn obstacle(&self) -> Obstacle {
+        match self {
+            RenewError::NoManager => Obstacle::NoManager,
+            RenewError::Unreachable(error) => error.obstacle(),
+            RenewError::Certificate(error) => error.obstacle(),
+            RenewError::Rejoin(error) => error.obstacle(),
+            RenewError::Identity(error) => error.obstacle.clone(),
+            RenewError::OtherNode { .. } => Obstacle::WrongServer,
+            RenewError::PromotedByDocker => Obstacle::PromotedByDocker,
+            RenewError::Timeout
+            | RenewError::Call(_)
+            | RenewError::Trust(_)
+            | RenewError::Root(_) => Obstacle::NotSigned,
+        }
+    }
+
+    fn problem(&self, context: &AgentContext, rejoin_reason: Option<&str>) -> Problem {
+        let (attempt, text) = match rejoin_reason {
+            None => (
+                Attempt::Renewal,
+                format!("failed to renew the node certificate: {self}"),
+            ),
+            Some(reason) => (
+                Attempt::Rejoin,
+                format!(
+                    "this node is disconnected from its cluster ({reason}) and is trying to rejoin \
+                     with its previous key: {self}"
+                ),
+            ),
         };
-        matches!(
-            Reason::of(status),
-            Some(Reason::UnknownNode | Reason::Removed)
-        )
-    }
-
-    fn distrusts_manager(&self) -> bool {
-        use RejoinError::{Behind, Path, Unproven};
-        matches!(self, RenewError::Rejoin(Path(_) | Behind(_) | Unproven(_)))
-    }
-
-    fn is_issuer_rejected(&self) -> bool {
-        matches!(self, RenewError::Rejoin(RejoinError::Call(status))
-            if Reason::of(status) == Some(Reason::UntrustedIssuer))
+        context.problem(attempt, self.obstacle(), text)
     }
 
     /// Returns true if a certificate was rejected, in which case an ordinary renewal can't succeed.
@@ -138,11 +149,9 @@ pub(crate) async fn run_renewals(context: Arc<AgentContext>) {
             context.status.send_modify(|status| {
                 // A rate limit results from the earlier failures, so it must not hide their cause.
                 if status.renewal.error.is_none() || !error.is_rate_limit() {
-                    status.renewal.error = Some(error.to_string());
+                    status.renewal.error =
+                        Some(error.problem(&context, status.renewal.rejoin_reason));
                 }
-                status.renewal.is_unknown_node = error.is_unknown_node();
-                status.renewal.distrusts_manager = error.distrusts_manager();
-                status.renewal.is_issuer_rejected = error.is_issuer_rejected();
             });
             // No leader can be elected if every manager's certificate is expired or not yet valid.
             if error.is_isolated(failures)
@@ -446,7 +455,7 @@ async fn rejoin(
         }
         Rejoined::Trust(trust) => {
             let saved = context.store.save_trust(&trust).await;
-            saved.map_err(RenewError::Store)?;
+            saved.map_err(IdentityError::from)?;
             info!(digest = %trust.digest(), "the cluster's root certificate changed");
             context.tls.swap_trust(trust);
             context.renewals.send_modify(|count| *count += 1);
@@ -496,11 +505,7 @@ async fn install_identity(
         });
     }
     // Store the identity before using it.
-    context
-        .store
-        .save_identity(&credentials, &trust)
-        .await
-        .map_err(RenewError::Store)?;
+    context.store.save_identity(&credentials, &trust).await?;
     info!(serial = %new.serial, not_after = %new.not_after, "certificate renewed");
     context.tls.swap_trust(trust);
     context.tls.swap_identity(credentials);

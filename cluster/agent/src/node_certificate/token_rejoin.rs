@@ -14,9 +14,12 @@ use tokio::{
 };
 use tracing::{info, warn};
 use waxseal_ca::{IssuerRules, JoinToken, LiveTls, NodeCredentials, Role, TrustBundle, TrustFloor};
-use waxseal_cluster::trust::{
-    floor::raise,
-    history::{self, VerifiedTrust},
+use waxseal_cluster::{
+    problem::Attempt,
+    trust::{
+        floor::raise,
+        history::{self, VerifiedTrust},
+    },
 };
 use waxseal_wire::{Credentials, ManagerChannel, Unreachable};
 
@@ -27,8 +30,8 @@ use super::{
     renew::run_renewals,
 };
 use crate::{
-    ManagerAddress, RejoinStatus, RenewalStatus, SessionStatus, context::AgentContext, floor,
-    session::is_stock,
+    IdentityError, ManagerAddress, RejoinStatus, RenewalStatus, SessionStatus,
+    context::AgentContext, floor, session::is_stock,
 };
 
 /// How often to ask while waiting for approval. An approved node has about 30 seconds to connect
@@ -82,7 +85,9 @@ impl Rejoins {
                 };
                 let status = match accepted.adopt(&context, &request.address).await {
                     Ok(()) => RejoinStatus::Accepted,
-                    Err(error) => RejoinStatus::Failed(RejoinError::Store(error).to_string()),
+                    Err(IdentityError { obstacle, text }) => {
+                        RejoinStatus::Failed(context.problem(Attempt::Rejoin, obstacle, text))
+                    }
                 };
                 request.report(&context, status);
             }
@@ -115,12 +120,13 @@ async fn until_accepted(
             RejoinError::Call(_) => !error.is_final(),
             _ => false,
         };
+        let problem = context.problem(Attempt::Rejoin, error.obstacle(), error.to_string());
         if error.is_waiting() || (is_outage && request.first.is_none()) {
-            request.report(context, RejoinStatus::Waiting(error.to_string()));
+            request.report(context, RejoinStatus::Waiting(problem));
             waiting = Some(request);
         } else {
             warn!(%error, manager = %request.address, "failed to rejoin with a token");
-            request.report(context, RejoinStatus::Failed(error.to_string()));
+            request.report(context, RejoinStatus::Failed(problem));
         }
     }
 }
@@ -212,7 +218,7 @@ impl Accepted {
     /// Replaces what this node knows about its cluster. The addresses are replaced first and the
     /// floor last, so after a crash in between, the operator only has to run the same command
     /// again.
-    async fn adopt(self, context: &AgentContext, address: &str) -> std::io::Result<()> {
+    async fn adopt(self, context: &AgentContext, address: &str) -> Result<(), IdentityError> {
         let (AgentContext { store, tls, .. }, verified) = (context, self.verified.as_ref());
         // 1. Replace the managers.
         let managers = vec![ManagerAddress::from_address(address)];

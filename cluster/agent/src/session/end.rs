@@ -1,20 +1,23 @@
 //! The reasons that a session ends, and what each one means for this node.
 
 use tonic::{Code, Status};
-use waxseal_wire::{DialError, Reason, Unreachable, assignments::SequenceError, engine_text};
+use waxseal_cluster::problem::Obstacle;
+use waxseal_wire::{
+    DialError, Reason, Unreachable, assignments::SequenceError, obstacle_in, problem_text,
+};
 
 /// The reason that a session ended.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum SessionEnd {
-    #[error("no manager addresses are known; add one with `waxseal manager peer HOST:2377`")]
+    #[error("no manager addresses are known")]
     NoManager,
     #[error(transparent)]
     Unreachable(#[from] DialError),
-    #[error("the manager did not respond within 5 s; see the manager's log")]
+    #[error("the manager did not respond within 5 s")]
     Silent,
-    #[error("{call}: {}{}", engine_text(.status), hint(.status))]
+    #[error("{}", problem_text(.status))]
     Call { call: &'static str, status: Status },
-    #[error("the manager closed {0}; see its log for the cause")]
+    #[error("the manager closed {0}")]
     Ended(&'static str),
     #[error(transparent)]
     Chain(#[from] SequenceError),
@@ -25,16 +28,27 @@ pub(super) enum SessionEnd {
     Renewed(&'static str),
 }
 
-/// Returns generic advice to append, unless the manager's message already suggests a fix.
-fn hint(status: &Status) -> &'static str {
-    if status.message().contains("; ") {
-        ""
-    } else {
-        "; see the manager's log for details"
-    }
-}
-
 impl SessionEnd {
+    pub(super) fn obstacle(&self) -> Obstacle {
+        match self {
+            SessionEnd::NoManager => Obstacle::NoManager,
+            SessionEnd::Unreachable(error) => error.obstacle(),
+            SessionEnd::Silent | SessionEnd::Ended(_) => Obstacle::Unreachable,
+            _ if self.is_duplicate_session() => Obstacle::IdentityInUse,
+            SessionEnd::Call { status, .. } => obstacle_in(status),
+            SessionEnd::MissedRoot => Obstacle::NeedsCertificate,
+            SessionEnd::Chain(_) | SessionEnd::Renewed(_) => Obstacle::Other,
+        }
+    }
+
+    /// Returns the name of the call that failed, for the log.
+    pub(super) fn call(&self) -> Option<&'static str> {
+        match self {
+            SessionEnd::Call { call, .. } => Some(call),
+            _ => None,
+        }
+    }
+
     pub(super) fn reason(&self) -> Option<Reason> {
         match self {
             SessionEnd::Call { status, .. } => Reason::of(status),
@@ -70,11 +84,6 @@ impl SessionEnd {
         self.reason() == Some(Reason::RoleChanged)
     }
 
-    /// Returns true if the manager's error message already suggests a fix.
-    pub(super) fn has_advice(&self) -> bool {
-        matches!(self, SessionEnd::Call { status, .. } if hint(status).is_empty())
-    }
-
     /// Returns true if another host has a session with this node's identity.
     fn is_duplicate_session(&self) -> bool {
         matches!(self, SessionEnd::Call { status, .. } if status.code() == Code::AlreadyExists)
@@ -83,12 +92,6 @@ impl SessionEnd {
     /// Returns true if this node rejected a manager that the cluster may no longer trust.
     fn is_distrust(&self) -> bool {
         matches!(self, SessionEnd::Unreachable(it) if matches!(it.cause, Unreachable::Distrusted(_)))
-    }
-
-    /// Returns true if this node rejected a manager whose records are older than its own.
-    pub(super) fn is_outdated_manager(&self) -> bool {
-        use waxseal_cluster::trust::admission::Distrust::Outdated;
-        matches!(self, SessionEnd::Unreachable(it) if matches!(it.cause, Unreachable::Distrusted(Outdated)))
     }
 
     /// Returns true if a manager is running, but either side declined the session. Unlike a
@@ -124,14 +127,15 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_node_is_told_to_join_again_and_keeps_its_tasks() {
+    fn an_unknown_node_is_rejected_and_keeps_its_tasks() {
         let end = |status| SessionEnd::Call {
             call: "Session",
             status,
         };
         let unknown = end(waxseal_wire::unknown_node_status(&"n".repeat(25)));
         assert!(unknown.is_refusal() && !unknown.is_removal());
-        assert!(unknown.to_string().ends_with("then join it again"));
+        assert_eq!(unknown.obstacle(), Obstacle::Rejected);
+        assert!(unknown.to_string().ends_with("from an older backup"));
         // A Docker manager responds this way when only the session has ended.
         assert!(!end(Status::not_found("node not registered")).is_refusal());
     }

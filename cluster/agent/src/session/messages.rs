@@ -7,6 +7,7 @@ use tonic::{Code, Streaming};
 use tracing::{info, warn};
 use waxseal_ca::{Checkpoint, IssuerRules, PublicKeyDigest, Role, TrustBundle};
 use waxseal_cluster::objects::{Node, NodeRole};
+use waxseal_cluster::problem::{Cause, Instruction, Problem};
 use waxseal_wire::{ManagerChannel, swarmkit::SessionMessage, waxseal::HelloRequest};
 
 use super::{
@@ -26,16 +27,6 @@ use crate::{
 
 const ROOT_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
-const IGNORED_KEYS: &str = "network keys: this node has no Docker Engine, so it has no overlay networks; if tasks on this \
-     node need overlay networks, start the daemon with --engine";
-const IGNORED_ROLE: &str = "promotion to manager by a Docker Engine: this node remains a worker; Docker cannot \
-     demote it or renew its certificate; to undo the promotion, run `docker node rm --force` on a \
-     manager, run `docker swarm leave` on this node, and join again";
-const IGNORED_ISSUERS: &str =
-    "invalid certificate issuer rules: the previous rules still apply; upgrade the managers";
-const IGNORED_ROOT: &str = "a root certificate that this node's certificate does not chain to: check the root rotation \
-     on the managers";
-
 /// Maximum number of keys in an issuer list. This is more than a manager ever stores.
 const MAX_ISSUERS: usize = 256;
 
@@ -54,7 +45,11 @@ pub(super) async fn follow_messages(
             follow_trust(context, channel, &message).await?;
             announce.send_replace((&message).into());
             let is_ignored = message.checkpoint.is_none()
-                && context.status.borrow().ignored.contains(&IGNORED_ROOT);
+                && context
+                    .status
+                    .borrow()
+                    .ignored
+                    .contains(&ignored(Instruction::Root));
             if is_ignored
                 || message.root_ca.is_empty()
                 || message.root_ca == context.tls.trust().pem()
@@ -86,7 +81,7 @@ async fn follow_message(
 ) {
     context.kept.lock().retain(&message.kept_values);
     let is_used = context.containers.follow(message);
-    set_ignored(context, IGNORED_KEYS, !is_used);
+    set_ignored(context, Instruction::NetworkKeys, !is_used);
     follow_issuers(context, message).await;
     if let Some(node) = message.node.take() {
         follow_role(context, channel, &node).await;
@@ -117,7 +112,7 @@ async fn follow_trust(
 ) -> Result<(), SessionEnd> {
     let is_trusted = || message.root_ca == context.tls.trust().pem();
     let followed = if message.root_ca.is_empty() || is_trusted() {
-        set_ignored(context, IGNORED_ROOT, false);
+        set_ignored(context, Instruction::Root, false);
         Ok(())
     } else {
         let followed = follow_root(context, &message.root_ca).await;
@@ -170,11 +165,15 @@ async fn follow_history(
 async fn follow_issuers(context: &AgentContext, message: &SessionMessage) {
     let rules = parse_issuer_rules(message);
     if let Err(InvalidRules) = rules
-        && !context.status.borrow().ignored.contains(&IGNORED_ISSUERS)
+        && !context
+            .status
+            .borrow()
+            .ignored
+            .contains(&ignored(Instruction::IssuerRules))
     {
         warn!("the manager sent invalid certificate issuer rules");
     }
-    set_ignored(context, IGNORED_ISSUERS, rules.is_err());
+    set_ignored(context, Instruction::IssuerRules, rules.is_err());
     let Ok(Some(mut rules)) = rules else {
         return;
     };
@@ -234,7 +233,7 @@ async fn follow_role(context: &AgentContext, channel: &ManagerChannel, node: &No
     let recorded = recorded_role(node);
     let promoted = recorded == Role::Manager || node.spec().desired_role() == NodeRole::Manager;
     let refused = promoted && identity.role == Role::Worker && is_stock(channel).await;
-    set_ignored(context, IGNORED_ROLE, refused);
+    set_ignored(context, Instruction::Promotion, refused);
     if recorded != identity.role && !refused {
         info!(role = recorded.ou(), "this node's role has changed");
         context.renew.notify_one();
@@ -263,16 +262,16 @@ async fn follow_root(context: &AgentContext, pem: &[u8]) -> Result<(), SessionEn
         Ok(trust) => trust,
         Err(error) => {
             warn!(%error, "the manager sent a root certificate that cannot be used");
-            set_ignored(context, IGNORED_ROOT, true);
+            set_ignored(context, Instruction::Root, true);
             return Ok(());
         }
     };
     if let Err(error) = context.check_own_certificate(&trust) {
         warn!(%error, "the manager sent a root certificate that this node's certificate does not chain to");
-        set_ignored(context, IGNORED_ROOT, true);
+        set_ignored(context, Instruction::Root, true);
         return Ok(());
     }
-    set_ignored(context, IGNORED_ROOT, false);
+    set_ignored(context, Instruction::Root, false);
     if let Err(error) = context.store.save_trust(&trust).await {
         warn!(%error, "failed to save the cluster's new root certificate, keeping the old root");
         return Ok(());
@@ -284,16 +283,36 @@ async fn follow_root(context: &AgentContext, pem: &[u8]) -> Result<(), SessionEn
     ))
 }
 
-fn set_ignored(context: &AgentContext, what: &'static str, ignored: bool) {
+fn set_ignored(context: &AgentContext, instruction: Instruction, is_ignored: bool) {
+    let problem = ignored(instruction);
     context.status.send_if_modified(|status| {
-        let noted = status.ignored.contains(&what);
-        if ignored && !noted {
-            status.ignored.push(what);
-        } else if !ignored && noted {
-            status.ignored.retain(|other| *other != what);
+        let was_ignored = status.ignored.contains(&problem);
+        if is_ignored && !was_ignored {
+            status.ignored.push(problem);
+        } else if !is_ignored {
+            status.ignored.retain(|other| *other != problem);
         }
-        ignored != noted
+        is_ignored != was_ignored
     });
+}
+
+fn ignored(instruction: Instruction) -> Problem {
+    Cause::Ignored(instruction).problem(match instruction {
+        Instruction::NetworkKeys => {
+            "this node ignores the network keys, because it has no Docker Engine and therefore no \
+             overlay networks"
+        }
+        Instruction::Promotion => {
+            "this node ignores its promotion to manager by a Docker Engine and remains a worker, so \
+             Docker can't demote it or renew its certificate"
+        }
+        Instruction::IssuerRules => {
+            "this node ignores invalid certificate issuer rules, so the previous rules still apply"
+        }
+        Instruction::Root => {
+            "this node ignores a root certificate that its own certificate does not chain to"
+        }
+    })
 }
 
 #[cfg(test)]

@@ -23,7 +23,7 @@ use std::{
 use tokio::{sync::watch, time};
 use tonic::{Request, Streaming};
 use tracing::{debug, info, warn};
-use waxseal_cluster::{objects::NodeDescription, plan::PLUGIN_ENGINE_OFFLINE};
+use waxseal_cluster::{objects::NodeDescription, plan::PLUGIN_ENGINE_OFFLINE, problem::Attempt};
 use waxseal_wire::{
     ManagerChannel, Reason, announce_time,
     assignments::{AssignedSet, AssignmentStream},
@@ -241,30 +241,14 @@ impl SessionLoop {
         if tasks_end && self.end_all_tasks() {
             warn!("this node was removed from its cluster; stopping its tasks");
         }
-        let session = if end.is_refusal() {
+        let text = if end.is_refusal() {
             let tasks = if tasks_end { "stopped" } else { "kept" };
-            let advice = if end.has_advice() || end.is_certificate_failure() {
-                ""
-            } else {
-                ": if the node was removed, run `docker swarm leave` and join the cluster again"
-            };
-            let error =
-                format!("the managers rejected this node ({end}); its tasks were {tasks}{advice}");
-            SessionStatus::Refused {
-                error,
-                is_final: end.reason().is_some_and(Reason::is_final),
-            }
+            format!("the managers rejected this node ({end}), and its tasks were {tasks}")
         } else {
-            SessionStatus::Failing {
-                failures,
-                error: end.to_string(),
-                is_ahead: end.is_outdated_manager(),
-                is_blocked: matches!(
-                    end.reason(),
-                    Some(Reason::AwaitsApproval | Reason::UnsavedValues)
-                ),
-            }
+            end.to_string()
         };
+        let text = format!("no session with a manager: {text}");
+        let problem = self.context.problem(Attempt::Session, end.obstacle(), text);
         let is_blocked = end.reason() == Some(Reason::UnsavedValues);
         if is_blocked && !self.context.is_blocked.swap(true, Ordering::Relaxed) {
             // Retry soon, because the next list is checked against the engine's containers.
@@ -274,15 +258,15 @@ impl SessionLoop {
         let is_refused = end.is_declined();
         if failures == 1 || (is_refused && !self.logged_refusal) {
             self.logged_refusal = is_refused;
-            warn!(%end, "session ended, retrying");
+            warn!(%end, call = end.call(), "session ended, retrying");
         } else {
-            debug!(%end, failures, "session failed, retrying");
+            debug!(%end, call = end.call(), failures, "session failed, retrying");
         }
         if !self.would_hide_refusal(end) {
             self.refused_by = self.tried.last().filter(|_| is_refused).cloned();
             self.context
                 .status
-                .send_modify(|status| status.session = session);
+                .send_modify(|status| status.session = SessionStatus::Failing(problem));
         }
         // Rejoin on a certificate error only after every manager has been tried.
         let managers = self.context.manager_addresses().len();

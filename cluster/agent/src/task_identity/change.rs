@@ -34,7 +34,7 @@ pub(super) struct Placement {
 pub(super) enum WriteError {
     #[error("cannot mount a ramfs on `identity` in the daemon's --exec-root: {0}")]
     Mount(io::Error),
-    #[error("cannot write the identity's files: {0}; replace the task if this persists")]
+    #[error("cannot write the identity's files: {0}")]
     Files(#[from] io::Error),
     #[error("cannot create the Workload API socket: {0}")]
     Socket(io::Error),

@@ -416,12 +416,14 @@ fn the_warning_starts_at_half_of_the_lifetime_and_names_the_expiration() {
     world.elapsed = LIFETIME * 49 / 100;
     let summary = summarize(&[(&record, None)], world.now());
     assert_eq!(summary.certificate_expiration, Some(START + LIFETIME));
-    assert_eq!(summary.warning, None);
+    assert_eq!(summary.problem, None);
     world.elapsed = LIFETIME * 51 / 100;
-    let warning = summarize(&[(&record, None)], world.now()).warning.unwrap();
+    let warning = summarize(&[(&record, None)], world.now())
+        .problem
+        .unwrap()
+        .text;
     assert!(
         warning.contains("first certificate expires at 2026-01-01T01:00:00Z"),
         "{warning}"
     );
-    assert!(warning.contains("unlock the managers"), "{warning}");
 }

@@ -458,7 +458,7 @@ async fn maintain(store: Weak<TaskIdentities>) {
             return;
         };
         store.prune();
-        match store.summary().warning {
+        match store.summary().problem {
             Some(warning) if warned_at.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL) => {
                 warn!("{warning}");
                 warned_at = Some(Instant::now());

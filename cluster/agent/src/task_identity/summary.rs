@@ -1,6 +1,7 @@
 //! The state of this node's identities, for metrics and warnings.
 
-use time::{Duration, OffsetDateTime, format_description::well_known::Rfc3339};
+use time::{OffsetDateTime, format_description::well_known::Rfc3339};
+use waxseal_cluster::problem::{Cause, Deadline, Problem};
 
 use super::record::{Lease, Moment, Record};
 
@@ -16,9 +17,7 @@ pub struct IdentitySummary {
     /// Number of failed attempts to get or write an identity since the daemon started.
     pub failures: u64,
     /// Set if a certificate or token file is past half of its lifetime.
-    pub warning: Option<String>,
-    /// The expiration and lifetime of each certificate and token file that the warning is about.
-    pub overdue: Vec<(OffsetDateTime, Duration)>,
+    pub problem: Option<Problem>,
 }
 
 /// Summarizes each task's record and its last error.
@@ -53,24 +52,25 @@ pub(super) fn summarize(tasks: &[(&Record, Option<&str>)], now: Moment) -> Ident
         leases.any(|lease| lease.is_overdue(now))
     };
     let mut overdue = tasks.iter().filter(|(record, _)| is_overdue(record));
-    let advice = match overdue.find_map(|(_, error)| *error) {
-        Some(error) => format!("the last attempt failed: {error}"),
-        None => {
-            "renewal needs a leader, so unlock the managers or restore their quorum, and check \
-                 that this node can reach them (tasks that were told to stop aren't renewed)"
-                .to_owned()
-        }
+    let error = overdue.find_map(|(_, error)| *error);
+    parts.extend(error.map(|error| format!("the last attempt failed: {error}")));
+    let deadline = |lease: &Lease| {
+        let (left, lifetime) = (lease.expiration()? - now.wall, lease.lifetime());
+        lease.is_overdue(now).then_some(Deadline { left, lifetime })
     };
+    let problem = (!parts.is_empty()).then(|| Problem {
+        deadlines: certificates
+            .iter()
+            .chain(&tokens)
+            .filter_map(deadline)
+            .collect(),
+        ..Cause::IdentityRenewalOverdue.problem(format!("service identities: {}", parts.join("; ")))
+    });
     IdentitySummary {
         tasks: tasks.len(),
         certificate_expiration: first(&certificates),
         token_expiration: first(&tokens),
         failures: 0,
-        overdue: (certificates.iter().chain(&tokens))
-            .filter(|lease| lease.is_overdue(now))
-            .filter_map(|lease| Some((lease.expiration()?, lease.lifetime())))
-            .collect(),
-        warning: (!parts.is_empty())
-            .then(|| format!("service identities: {}; {advice}", parts.join("; "))),
+        problem,
     }
 }

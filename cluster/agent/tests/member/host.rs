@@ -134,11 +134,11 @@ impl IdentityStore for Host {
         &'a self,
         credentials: &'a Arc<NodeCredentials>,
         trust: &'a Arc<TrustBundle>,
-    ) -> BoxFuture<'a, io::Result<()>> {
+    ) -> BoxFuture<'a, Result<(), waxseal_agent::IdentityError>> {
         Box::pin(async move {
             self.with(|kept| {
                 if kept.store_fails {
-                    return Err(io::ErrorKind::StorageFull.into());
+                    return Err(io::Error::from(io::ErrorKind::StorageFull).into());
                 }
                 let serial = credentials.identity().serial.to_string();
                 kept.identities.push((serial, trust.pem().to_vec()));

@@ -69,7 +69,7 @@ async fn a_certificate_that_cannot_be_stored_is_not_used() {
             .renewal
             .error
             .as_ref()
-            .is_some_and(|error| error.contains("cannot save"))
+            .is_some_and(|error| error.text.contains("cannot save"))
     })
     .await;
     assert_eq!(manager.with(|behaviour| behaviour.sessions.len()), 1);
@@ -101,7 +101,7 @@ async fn a_certificate_of_unknown_roots_is_refused() {
             .renewal
             .error
             .as_ref()
-            .is_some_and(|error| error.contains("does not chain to the manager's roots"))
+            .is_some_and(|error| error.text.contains("does not chain to the manager's roots"))
     })
     .await;
     assert!(host.with(|kept| kept.identities.is_empty()));

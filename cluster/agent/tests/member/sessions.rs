@@ -4,9 +4,10 @@ use std::time::{Duration, Instant};
 
 use tokio::{net::TcpListener, time::timeout};
 use tonic::Status;
-use waxseal_agent::{AgentStatus, SessionStatus};
+use waxseal_agent::AgentStatus;
 use waxseal_ca::{Clock, IssuerRules, PublicKeyDigest, Role, RootAuthority};
 use waxseal_cluster::objects::{Node, NodeRole, NodeSpec};
+use waxseal_cluster::problem::{Obstacle, Problem};
 use waxseal_wire::swarmkit::{EncryptionKey, Peer, SessionMessage, WeightedPeer};
 
 use crate::{
@@ -16,6 +17,13 @@ use crate::{
 
 /// The error that a manager sends to a removed node.
 const REMOVED: &str = "Permission denied: node node was removed from swarm";
+
+fn fails_with(status: &AgentStatus, text: &str) -> bool {
+    status
+        .session
+        .error()
+        .is_some_and(|it| it.text.contains(text))
+}
 
 #[tokio::test]
 async fn a_session_sends_the_description_and_heartbeats() {
@@ -62,9 +70,11 @@ async fn a_removed_node_keeps_its_tasks_and_reports_it() {
     let refusal = Status::permission_denied(REMOVED);
     manager.with(|behaviour| behaviour.refusal = Some(refusal));
     manager.connections.close_node("node");
-    wait_for_status(&agent, |status| match &status.session {
-        SessionStatus::Refused { error, .. } => error.contains("docker swarm leave"),
-        _ => false,
+    wait_for_status(&agent, |status| {
+        status
+            .session
+            .error()
+            .is_some_and(|it| it.cause.is_rejection())
     })
     .await;
     assert!(host.with(|kept| kept.stopped.is_empty() && kept.removed.is_empty()));
@@ -75,7 +85,7 @@ async fn an_unreachable_manager_does_not_hide_a_rejection() {
     let (manager, host) = (Manager::start().await, Host::default());
     manager.with(|behaviour| behaviour.refusal = Some(Status::permission_denied(REMOVED)));
     let agent = host.agent(&manager);
-    let is_refused = |status: &AgentStatus| matches!(status.session, SessionStatus::Refused { .. });
+    let is_refused = |status: &AgentStatus| fails_with(status, "the managers rejected this node");
     wait_for_status(&agent, is_refused).await;
     let broken = TcpListener::bind("127.0.0.1:0").await.unwrap();
     agent
@@ -109,7 +119,7 @@ async fn a_removed_node_that_stops_orphans_stops_its_tasks() {
     manager.with(|behaviour| behaviour.refusal = Some(refusal));
     manager.connections.close_node("node");
     wait_for_status(&agent, |status| {
-        matches!(status.session, SessionStatus::Refused { .. })
+        fails_with(status, "the managers rejected this node")
     })
     .await;
     assert!(host.with(|kept| kept.stopped.is_empty()));
@@ -118,9 +128,8 @@ async fn a_removed_node_that_stops_orphans_stops_its_tasks() {
     host.wait_for(|kept| kept.removed.contains(&"t".to_owned()).then_some(()))
         .await;
     assert_eq!(host.with(|kept| kept.stopped.clone()), ["t"]);
-    wait_for_status(&agent, |status| match &status.session {
-        SessionStatus::Refused { error, .. } => error.contains("its tasks were stopped"),
-        _ => false,
+    wait_for_status(&agent, |status| {
+        fails_with(status, "its tasks were stopped")
     })
     .await;
 }
@@ -191,7 +200,7 @@ async fn a_worker_rejects_a_manager_certificate_from_docker() {
     wait_for_status(&agent, |status| status.session.is_registered()).await;
     let node = crate::manager::node_in(waxseal_cluster::objects::IssuanceState::Rotate);
     manager.say(|message| message.node = Some(node)).await;
-    let is_promoted = |error: &String| error.starts_with("Docker promoted this node");
+    let is_promoted = |error: &Problem| error.obstacle() == Some(&Obstacle::PromotedByDocker);
     wait_for_status(&agent, |status| {
         status.renewal.error.as_ref().is_some_and(is_promoted)
     })
@@ -296,11 +305,8 @@ async fn a_manager_of_another_ca_below_the_root_is_not_trusted() {
         .await;
     wait_for_status(&agent, |status| status.ignored.is_empty()).await;
     counts(&[&other]).await;
-    wait_for_status(&agent, |status| match &status.session {
-        SessionStatus::Failing { error, .. } | SessionStatus::Refused { error, .. } => {
-            error.contains("not issued by this cluster's CA")
-        }
-        _ => false,
+    wait_for_status(&agent, |status| {
+        fails_with(status, "not issued by this cluster's CA")
     })
     .await;
     assert_eq!(manager.with(|behaviour| behaviour.sessions.len()), 2);

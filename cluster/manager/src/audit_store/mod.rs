@@ -16,8 +16,8 @@ use parking_lot::Mutex;
 use tokio::{sync::Semaphore, time::sleep};
 use tokio_util::sync::CancellationToken;
 use waxseal_cluster::{
-    ManagerProblem,
     audit::{Excerpt, Log, Run, SEGMENT_BYTES, SealingKey, SegmentStart, Stored, Tree},
+    problem::Problem,
 };
 use waxseal_raft::Monitor;
 use waxseal_raft_store::{Disk, StoreError};
@@ -44,7 +44,7 @@ pub(crate) struct AuditStore {
     /// that.
     pub(crate) broken: CancellationToken,
     /// Current problems, by topic.
-    pub(crate) warnings: Mutex<BTreeMap<&'static str, ManagerProblem>>,
+    pub(crate) warnings: Mutex<BTreeMap<&'static str, Problem>>,
 }
 
 #[derive(Default)]
@@ -371,11 +371,11 @@ impl AuditStore {
         Ok(())
     }
 
-    pub(crate) fn problems(&self) -> Vec<ManagerProblem> {
+    pub(crate) fn problems(&self) -> Vec<Problem> {
         self.warnings.lock().values().cloned().collect()
     }
 
-    pub(crate) fn set_warning(&self, topic: &'static str, warning: Option<ManagerProblem>) {
+    pub(crate) fn set_warning(&self, topic: &'static str, warning: Option<Problem>) {
         let mut warnings = self.warnings.lock();
         match warning {
             Some(warning) => warnings.insert(topic, warning),

@@ -46,10 +46,13 @@ pub(crate) fn is_known(core: &Core, node_id: &str, addr: &str) -> bool {
 /// Returns the error for a host that requests a session that another host already owns.
 pub(crate) fn owned_elsewhere(node_id: &str, owner: Option<&str>) -> Status {
     let owner = owner.map_or_else(String::new, |address| format!(" at {address}"));
-    Status::already_exists(format!(
+    let status = Status::already_exists(format!(
         "another host{owner} is already connected as node {node_id}, so this host may be a copy \
-         of it; run `docker swarm leave --force` on the duplicate host, then join it with a token"
-    ))
+         of it"
+    ));
+    let advice =
+        "run `docker swarm leave --force` on the duplicate host, then join it with a token";
+    waxseal_wire::with_advice(status, advice)
 }
 
 /// Records a suspected clone, unless it was recorded recently.

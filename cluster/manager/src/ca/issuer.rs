@@ -96,7 +96,7 @@ impl Issuer {
             .min_by_key(|ca| ca.validity.not_after)
             .ok_or(IssuerError::NoRoot)?;
         let signer = if first_to_expire.validity.has_expired(now) {
-            Signer::Unusable(first_to_expire.describe(now))
+            Signer::Unusable(first_to_expire.expiration(now).text)
         } else {
             signer(cluster, tls, now).unwrap_or_else(|error| Signer::Unusable(error.to_string()))
         };

@@ -9,7 +9,7 @@ use super::{Session, Sessions, clock::millis};
 
 /// Maximum number of problems per node. A node has fewer kinds of problems than this.
 const MAX_PROBLEMS: usize = 16;
-/// Maximum length of a problem's code or message, in characters.
+/// Maximum length of a problem's code, message, or cause, in characters.
 const MAX_TEXT_CHARS: usize = 600;
 /// Maximum number of container problems per node. The rest appear as these are fixed.
 const MAX_CONTAINERS: usize = 32;
@@ -52,7 +52,15 @@ pub(crate) fn sanitize_report(report: &mut NodeReport) {
     report.routes = None;
     report.problems.truncate(MAX_PROBLEMS);
     report.problems.shrink_to_fit();
-    for problem in &mut report.problems {
+    for problem in report
+        .problems
+        .iter_mut()
+        .chain(&mut report.promotion_problem)
+    {
+        // The catalog escapes a fix after it has added the cause's details.
+        if problem.cause.len() > MAX_TEXT_CHARS {
+            problem.cause = String::new();
+        }
         for text in [
             &mut problem.code,
             &mut problem.message,

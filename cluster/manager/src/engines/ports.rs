@@ -11,9 +11,10 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 use waxseal_cluster::{
-    ManagerProblem, State, node_name,
+    State, node_name,
     objects::{Node, NodeState},
     plan::nodes_without_ingress,
+    problem::{Cause, Problem},
     runs_containers,
 };
 use waxseal_wire::GOSSIP_PORT;
@@ -39,7 +40,7 @@ pub(crate) struct Engine {
 }
 
 /// Reports the nodes that overlay networks can't reach.
-pub(crate) fn problems(core: &Core, closed: &ClosedPorts) -> Vec<ManagerProblem> {
+pub(crate) fn problems(core: &Core, closed: &ClosedPorts) -> Vec<Problem> {
     let mut closed = closed.lock().clone();
     if !closed.is_empty() {
         closed = &closed & &core.read(|state| engines(core, state));
@@ -49,9 +50,19 @@ pub(crate) fn problems(core: &Core, closed: &ClosedPorts) -> Vec<ManagerProblem>
         .map(|it| format!("{} ({})", it.name, it.address));
     let closed: Vec<String> = closed.collect();
     let without_mesh = core.read(nodes_without_ingress);
-    let closed = (!closed.is_empty()).then_some(ManagerProblem::PortsClosed(closed));
-    let without_mesh =
-        (!without_mesh.is_empty()).then_some(ManagerProblem::IngressFull(without_mesh));
+    let closed = (!closed.is_empty()).then(|| {
+        Cause::OverlayPortsClosed.problem(format!(
+            "this manager cannot reach the Docker Engine on {} at TCP port 7946, so containers \
+             there may be cut off from other nodes",
+            closed.join(", ")
+        ))
+    });
+    let without_mesh = (!without_mesh.is_empty()).then(|| {
+        Cause::IngressFull.problem(format!(
+            "the ingress network is full, so published ports do not work on {}",
+            without_mesh.join(", ")
+        ))
+    });
     closed.into_iter().chain(without_mesh).collect()
 }
 

@@ -10,7 +10,10 @@ use std::{
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
-use waxseal_cluster::{ManagerProblem, trust::unlock_key::is_reachable};
+use waxseal_cluster::{
+    problem::{Cause, Problem},
+    trust::unlock_key::is_reachable,
+};
 use waxseal_raft::Leader;
 
 use crate::{context::Core, replica::Replica};
@@ -69,7 +72,7 @@ async fn watch_log(raft: &Replica, faults: &LatentFaults) {
             pause = RECHECK_INTERVAL;
         }
         // Omit the error's advice, because a restart would lose the intact state in memory.
-        *faults.log_damage.lock() = damage.map(|error| error.problem());
+        *faults.log_damage.lock() = damage.map(|error| error.to_string());
     }
 }
 
@@ -105,13 +108,19 @@ fn reachable_name(core: &Core, node_id: &str) -> Option<String> {
     })
 }
 
-pub(crate) fn problems(core: &Core, faults: &LatentFaults) -> Vec<ManagerProblem> {
+pub(crate) fn problems(core: &Core, faults: &LatentFaults) -> Vec<Problem> {
     let damage = faults.log_damage.lock().clone();
-    let damage = damage.map(ManagerProblem::LogDamaged);
+    let damage = damage.map(|damage| {
+        Cause::LogDamaged.problem(format!(
+            "this manager's Raft files are damaged, so it would fail to restart: {damage}"
+        ))
+    });
     let links = faults.failed_links.lock().clone();
     let links = links.into_iter().filter_map(|(id, (count, error))| {
         let name = reachable_name(core, &id).filter(|_| count >= MIN_FAILURES)?;
-        Some(ManagerProblem::LinkDown { name, error })
+        Some(Cause::ManagerLinkDown.problem(format!(
+            "this manager can't connect to manager {name}, so the next election may fail: {error}"
+        )))
     });
     damage.into_iter().chain(links).collect()
 }

@@ -1,5 +1,6 @@
 //! Monitors a manager's log and disk and reports their problems.
 
+mod conditions;
 pub(crate) mod latent;
 pub(crate) mod unlock_test;
 
@@ -13,10 +14,11 @@ use futures::future::join_all;
 use tokio::time::{self, Instant};
 use tokio_util::sync::CancellationToken;
 use waxseal_cluster::{
-    AffectedManager, MAX_COMMAND_BYTES, ManagerProblem, PARTED_LEVEL, hostname,
+    MAX_COMMAND_BYTES, PARTED_LEVEL,
     objects::{NodeObservation, ObserveNodes, command::Op},
+    problem::Problem,
 };
-use waxseal_raft::{Condition, Leader, RaftId, ticks::next_tick};
+use waxseal_raft::{Condition, ticks::next_tick};
 use waxseal_raft_store::LogFull;
 
 use crate::{
@@ -170,93 +172,21 @@ impl Replica {
                 .peers
                 .dial_as(&member.addr, Some(&member.node_id))
                 .await;
-            dialed.err().map(|error| (member.node_id, error.problem()))
+            dialed
+                .err()
+                .map(|error| (member.node_id, error.to_string()))
         });
         join_all(probes).await.into_iter().flatten().collect()
     }
 
     /// Returns the problems with the managers' logs and disks, and the nodes that networks can't
     /// reach.
-    pub(crate) fn problems(&self, core: &Core, checks: &Checks) -> BTreeSet<ManagerProblem> {
+    pub(crate) fn problems(&self, core: &Core, checks: &Checks) -> BTreeSet<Problem> {
         let mut problems = self.problems_of_managers(core);
         problems.extend(ports::problems(core, &checks.closed_ports));
         problems.extend(latent::problems(core, &checks.faults));
         problems.extend(self.audit.problems());
         problems.extend(self.demotion_problems(core));
         problems
-    }
-
-    fn problems_of_managers(&self, core: &Core) -> BTreeSet<ManagerProblem> {
-        let (all, former_leader) = (self.conditions.all(), self.conditions.former_leader());
-        if all.is_empty() && former_leader.is_none() {
-            return BTreeSet::new();
-        }
-        let members = self.members();
-        let member = |raft_id: RaftId| members.iter().find(|member| member.raft_id == raft_id);
-        let name = |raft_id: RaftId| {
-            let member = member(raft_id)?;
-            let name = core.read(|state| {
-                let node = state.node(&member.node_id)?;
-                Some(hostname(node).to_owned())
-            });
-            let name = name.filter(|name| !name.is_empty());
-            Some(match name {
-                Some(name) => format!("{name} ({})", member.addr),
-                None => member.addr.clone(),
-            })
-        };
-        // A joining manager may not have all the data until the membership change is complete.
-        let is_stored = self.with_quorum(|quorum| {
-            let established = quorum.membership.get_joint_config().first();
-            let mut voters = established.into_iter().flatten();
-            voters.any(|raft_id| !all.contains(&(*raft_id, Condition::LogRemoved)))
-        });
-        let others: Vec<_> = members
-            .iter()
-            .filter(|member| member.raft_id != self.me.raft_id && !member.reachable)
-            .filter_map(|member| name(member.raft_id))
-            .collect();
-        let is_writable = |id: &RaftId| members.iter().any(|it| it.raft_id == *id && it.writable);
-        let others_can_write = *self.leader.borrow() != Leader::None
-            && self.with_quorum(|quorum| quorum.is_reached(is_writable));
-        let former_leader = former_leader.map(|node_id| {
-            let name = core.read(|state| Some(hostname(state.node(&node_id)?).to_owned()));
-            let former_leader = name.filter(|name| !name.is_empty()).unwrap_or(node_id);
-            ManagerProblem::RecreatedHere { former_leader }
-        });
-        let problem = |(raft_id, condition): (RaftId, Condition)| {
-            let is_own = raft_id == self.me.raft_id;
-            let manager = if is_own {
-                AffectedManager::This
-            } else {
-                let (name, node_id) = (name(raft_id)?, member(raft_id)?.node_id.clone());
-                AffectedManager::Other { name, node_id }
-            };
-            Some(match condition {
-                // The warning that another host owns this membership replaces this one.
-                Condition::Unverified if is_own && self.owned_elsewhere().is_some() => return None,
-                // A manager that was left behind gets its instructions elsewhere.
-                Condition::Recreated(_) if self.is_left_behind() => return None,
-                Condition::Recreated(by) => ManagerProblem::RecreatedElsewhere { name: name(by)? },
-                Condition::RolledBack(index) => ManagerProblem::RolledBack { manager, index },
-                Condition::Diverged(index) => ManagerProblem::Diverged { manager, index },
-                Condition::Unverified => ManagerProblem::Unverified {
-                    manager,
-                    unreachable: others.clone(),
-                },
-                Condition::DiskFull => ManagerProblem::DiskFull {
-                    manager,
-                    others_can_write,
-                },
-                Condition::DiskFails => ManagerProblem::DiskFails {
-                    manager,
-                    others_can_write,
-                },
-                Condition::LogRemoved if is_own && !is_stored => ManagerProblem::OnlyLogRemoved,
-                Condition::LogRemoved => ManagerProblem::LogRemoved { manager },
-            })
-        };
-        let problems = all.iter().copied().filter_map(problem);
-        problems.chain(former_leader).collect()
     }
 }

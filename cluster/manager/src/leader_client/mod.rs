@@ -253,10 +253,7 @@ impl LeaderClient {
         match replica.and_then(|replica| replica.log.lost_file()) {
             None => Ok(()),
             Some(file) => Err(ProposeError::NoSpace {
-                reason: format!(
-                    "{}; run `waxseal status` on that manager before you restart it",
-                    LogFull::Removed { file }
-                ),
+                reason: LogFull::Removed { file }.to_string(),
             }),
         }
     }

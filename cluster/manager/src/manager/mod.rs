@@ -20,8 +20,9 @@ use tokio_util::{
 };
 use waxseal_ca::LiveTls;
 use waxseal_cluster::{
-    Applied, ManagerProblem, State,
+    Applied, State,
     objects::{Actor, HeldIdentity, NodeReport, RefreshReport, command::Op},
+    problem::{Cause, Problem},
     sources::{Fetch, RefreshOptions, StoredValue},
     trust::floor::has_former_manager,
     trust::history,
@@ -287,12 +288,12 @@ impl Manager {
     }
 
     /// Returns the problems with the managers' logs, disks, and connections.
-    pub fn problems(&self) -> BTreeSet<ManagerProblem> {
+    pub fn problems(&self) -> BTreeSet<Problem> {
         self.raft.problems(&self.core, &self.checks)
     }
 
     /// Explains what a node's demotion is waiting for, and what the operator can do.
-    pub fn describe_demotion(&self, node_id: &str) -> String {
+    pub fn describe_demotion(&self, node_id: &str) -> Problem {
         self.raft.describe_demotion(&self.core, node_id)
     }
 
@@ -303,16 +304,19 @@ impl Manager {
     }
 
     /// Returns a warning if there is a known problem with this manager's clock.
-    pub fn clock_warning(&self) -> Option<String> {
+    pub fn clock_problem(&self) -> Option<Problem> {
         match self.raft.has_right_time() {
-            Some(false) => Some(CLOCK_WARNING.to_owned()),
+            Some(false) => Some(Cause::WrongClock.problem(CLOCK_WARNING)),
             _ => {
                 let time = self.core.leader_client.time();
                 // A long absence is only a hint, so it must not replace the advice about a lost
                 // quorum.
                 let has_leader = *self.raft.leader().borrow() != Leader::None;
-                time.behind_log_warning()
-                    .or_else(|| time.far_ahead_warning().filter(|_| has_leader))
+                let ahead = time.far_ahead_warning().filter(|_| has_leader);
+                (time
+                    .behind_log_warning()
+                    .map(|text| Cause::ClockBehindLog.problem(text)))
+                .or(ahead.map(|text| Cause::WrongClock.problem(text)))
             }
         }
     }

@@ -5,9 +5,10 @@ use std::{collections::BTreeMap, time::Duration};
 use futures::future::join_all;
 use tokio::time::{sleep, timeout};
 use waxseal_cluster::{
-    ManagerProblem, State,
+    State,
     objects::NodeRole,
     plan::{MemberView, is_being_demoted, request_role},
+    problem::{Cause, Problem},
     trust::unlock_key::is_reachable,
 };
 use waxseal_raft::{Condition, Lane, Leader, RaftId};
@@ -94,7 +95,7 @@ impl Replica {
                 .contains(&Ok(Some(Reason::RoleChanged)))
     }
 
-    pub(crate) fn demotion_problems(&self, core: &Core) -> Vec<ManagerProblem> {
+    pub(crate) fn demotion_problems(&self, core: &Core) -> Vec<Problem> {
         // Without a leader, the state may be stale.
         if *self.leader.borrow() == Leader::None {
             return Vec::new();
@@ -108,24 +109,24 @@ impl Replica {
         };
         let waiting = self.members().into_iter().filter(is_waiting);
         waiting
-            .map(|member| ManagerProblem::DemotionWaiting {
-                node_id: member.node_id.clone(),
-                text: self.describe_demotion(core, &member.node_id),
-            })
+            .map(|member| self.describe_demotion(core, &member.node_id))
             .collect()
     }
 
-    /// Explains what a node's demotion is waiting for, and what the operator can do.
-    pub(crate) fn describe_demotion(&self, core: &Core, node_id: &str) -> String {
+    /// Explains what a node's demotion is waiting for.
+    pub(crate) fn describe_demotion(&self, core: &Core, node_id: &str) -> Problem {
+        let cause = Cause::DemotionWaiting {
+            node_id: node_id.to_owned(),
+        };
+        let waiting = |text: String| cause.problem(text).about(node_id);
         let name = core.read(|state| {
             let node = state.node(node_id);
             node.map_or_else(|| node_id.to_owned(), |node| state.node_label(node))
         });
         if *self.leader.borrow() == Leader::None {
-            return format!(
-                "the demotion of {name} is not confirmed yet, because this manager has no leader; \
-                 run `waxseal status` to check on it"
-            );
+            return waiting(format!(
+                "the demotion of {name} is not confirmed yet, because this manager can't find a leader"
+            ));
         }
         let (members, conditions) = (self.members(), self.conditions.all());
         let remaining = members
@@ -136,20 +137,17 @@ impl Replica {
                 .filter_map(|member| problem(state, member, &conditions))
                 .collect()
         });
-        let (reason, fix) = if problems.is_empty() {
-            let reason = "they have not confirmed that they have the Raft log and the audit log, \
-                          and that they can elect a leader";
-            (reason.to_owned(), "wait for them, check their network")
+        let reason = if problems.is_empty() {
+            "they have not confirmed that they have the Raft log and the audit log, and that they \
+             can elect a leader"
+                .to_owned()
         } else {
-            (
-                problems.join(" and "),
-                "fix that and the demotion finishes automatically",
-            )
+            problems.join(" and ")
         };
-        format!(
+        waiting(format!(
             "{name} is still a manager, and its demotion is waiting for the other managers because \
-             {reason}; {fix}, or cancel the demotion with `waxseal node promote {node_id}`"
-        )
+             {reason}"
+        ))
     }
 }
 

@@ -322,6 +322,7 @@ impl JoinProblems {
         StartError::Join {
             reason: status.message().to_owned(),
             should_retry: self.may_be_voter,
+            is_unreachable: Reason::of(status) == Some(Reason::NotReachable),
         }
     }
 }
@@ -331,6 +332,7 @@ fn undecided(reason: String) -> StartError {
     StartError::Join {
         reason,
         should_retry: true,
+        is_unreachable: false,
     }
 }
 

@@ -71,6 +71,9 @@ impl Replica {
             MembershipError::NotLeader
             | MembershipError::NotCommitted { .. }
             | MembershipError::Stopped => Status::unavailable(error.to_string()),
+            MembershipError::Unreachable { .. } => {
+                Reason::NotReachable.attach(Status::failed_precondition(error.to_string()))
+            }
             error => Status::failed_precondition(error.to_string()),
         })?;
         tracing::info!(node = %member.node_id, addr = %member.addr, role = ?step, "a manager joined");

@@ -41,12 +41,9 @@ impl Dialer for ManagerDialer {
                 return Err(PeerError::Unreachable(text));
             }
             if !self.accepts(&channel) {
-                return Err(PeerError::Refused {
-                    problem: format!(
-                        "the certificate of the manager at {addr} is no longer accepted"
-                    ),
-                    advice: "run `waxseal cert ls` to see why",
-                });
+                return Err(PeerError::Refused(format!(
+                    "the certificate of the manager at {addr} is no longer accepted"
+                )));
             }
             Ok(channel)
         })

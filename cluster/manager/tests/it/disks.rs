@@ -195,8 +195,13 @@ async fn a_manager_whose_log_was_removed_hands_its_state_to_another() {
     let Err(ProposeError::NoSpace { reason }) = refused else {
         panic!("{refused:?}");
     };
-    assert!(reason.contains("before you restart it"), "{reason}");
-    warns(&group, 0, Some("Do not restart this manager")).await;
+    assert!(reason.contains("was removed or replaced"), "{reason}");
+    warns(
+        &group,
+        0,
+        Some("the only copy of the data is in its memory"),
+    )
+    .await;
     // The new manager joins, becomes the leader, and acknowledges writes again.
     group.sites.push(Site::new(2));
     let remotes = vec![group.sites[0].addr()];

@@ -34,6 +34,7 @@ async fn an_unreachable_manager_does_not_join() {
     let Err(StartError::Join {
         reason,
         should_retry,
+        is_unreachable: true,
     }) = refused
     else {
         panic!("it joined");

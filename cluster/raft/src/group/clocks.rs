@@ -16,7 +16,7 @@ const WITNESSES: usize = 2;
 
 /// Warning shown when the leader's clock is wrong.
 pub const CLOCK_WARNING: &str =
-    "this manager's clock differs from the other managers' clocks by more than 5 min; correct it";
+    "this manager's clock differs from the other managers' clocks by more than 5 min";
 
 /// The other members' clocks, as the leader sees them. Cloning shares the state.
 #[derive(Clone, Debug, Default)]

@@ -8,7 +8,7 @@ use std::{
 
 use parking_lot::Mutex;
 use tonic::{Code, Status};
-use waxseal_wire::peer_text;
+use waxseal_wire::problem_text;
 
 use crate::types::RaftId;
 
@@ -87,7 +87,7 @@ impl Hosts {
     /// Records `status` if it reports that another host owns this manager's membership.
     pub fn record_refusal(&self, status: &Status) {
         if status.code() == Code::AlreadyExists {
-            let text = peer_text(status.message());
+            let text = problem_text(status);
             let before = self.0.lock().own.replace((text.clone(), Instant::now()));
             if before.is_none_or(|(before, _)| before != text) {
                 tracing::warn!("this manager cannot vote or become leader: {text}");

@@ -62,24 +62,8 @@ pub enum PeerError {
     #[error("{0}")]
     Dial(Arc<DialError>),
     /// The [`Dialer`] doesn't trust the manager.
-    #[error("{problem}; {advice}")]
-    Refused {
-        /// The reason.
-        problem: String,
-        /// What the operator should do.
-        advice: &'static str,
-    },
-}
-
-impl PeerError {
-    /// Returns the message without the advice, which is meant for a node that is joining.
-    pub fn problem(&self) -> String {
-        match self {
-            PeerError::Dial(error) => error.problem(),
-            PeerError::Refused { problem, .. } => problem.clone(),
-            _ => self.to_string(),
-        }
-    }
+    #[error("{0}")]
+    Refused(String),
 }
 
 /// Connections to all members. Cloning shares the connections.

@@ -34,7 +34,7 @@ impl ProbeFailure {
 impl From<PeerError> for ProbeFailure {
     fn from(error: PeerError) -> ProbeFailure {
         match &error {
-            PeerError::Refused { .. } => ProbeFailure::Rejected(error.problem()),
+            PeerError::Refused(_) => ProbeFailure::Rejected(error.to_string()),
             PeerError::Dial(dial)
                 if matches!(
                     dial.cause,
@@ -73,7 +73,7 @@ mod tests {
 
     fn blames_address(failure: impl Into<ProbeFailure>) -> bool {
         let error = failure.into().into_error("m2:2377", "m1:2377");
-        error.to_string().contains("--advertise-addr")
+        matches!(error, MembershipError::Unreachable { .. })
     }
 
     fn dial(cause: Unreachable) -> PeerError {

@@ -390,7 +390,7 @@ async fn a_wrong_clock_is_reported_with_its_direction() {
     world.clock.advance(::time::Duration::days(400));
     let error = world.dial(&worker).await.err().unwrap();
     assert_matches!(error.cause, Unreachable::Clock { .. }, "{error:?}");
-    assert!(error.to_string().contains("ahead"), "{error}");
+    assert!(error.to_string().contains("ago according to"), "{error}");
     // Before the root's `not_before`, none of the cluster's certificates are valid.
     world.clock.advance(::time::Duration::days(-800));
     let error = world.dial(&worker).await.err().unwrap();

@@ -1,10 +1,10 @@
-//! Reasons why a connection to a manager can fail, with hints for the operator.
+//! Reasons why a connection to a manager can fail.
 
 use std::{error::Error as StdError, io};
 
 use rustls::{AlertDescription, CertificateError, OtherError};
 use waxseal_ca::{ChainError, tls::describe_handshake_failure};
-use waxseal_cluster::trust::admission::Distrust;
+use waxseal_cluster::{problem::Obstacle, trust::admission::Distrust};
 
 use super::first_byte::copy_error;
 
@@ -23,13 +23,13 @@ pub struct DialError {
 #[non_exhaustive]
 pub enum Unreachable {
     /// Nothing is listening at the address.
-    #[error("{}; check that the manager is running and unlocked", self.problem())]
+    #[error("connection refused")]
     Refused,
     /// The manager didn't respond within the connect timeout.
-    #[error("{}; {TIMEOUT_HINT}", self.problem())]
+    #[error("no response within 5 s")]
     Timeout,
     /// Another network error.
-    #[error("{0}; check the address and the network between the hosts")]
+    #[error("{0}")]
     Network(io::Error),
     /// The manager's certificate has expired or is not yet valid, according to this host's clock.
     #[error("{skew}")]
@@ -38,43 +38,36 @@ pub enum Unreachable {
         skew: String,
     },
     /// A CA certificate that the manager's certificate depends on has expired.
-    #[error("{0}; run `waxseal status` on that manager to see how to replace the certificate")]
+    #[error("{0}")]
     CaExpired(ChainError),
     /// The manager's certificate doesn't chain to a trusted root, or its issuer is not accepted.
-    #[error("{}; check that the address belongs to this cluster", self.problem())]
+    #[error("its certificate was not issued by this cluster's CA")]
     UnknownIssuer,
     /// The server's certificate is not a manager certificate.
-    #[error("{}; check that the address belongs to a manager in this cluster", self.problem())]
+    #[error("its certificate is not a manager certificate")]
     NotAManager,
     /// The manager has a valid certificate, but hasn't proved that the cluster still trusts it.
     #[error("{0}")]
     Distrusted(Distrust),
     /// The manager rejected this node's certificate.
-    #[error(
-        "{}; the certificate has expired, one of the hosts missed a CA change, or the clocks are \
-         out of sync; check `docker node ls` on a manager and compare the clocks",
-        self.problem()
-    )]
+    #[error("it rejected this node's certificate ({alert})")]
     CertificateRefused {
         /// The TLS alert.
         alert: String,
     },
     /// The manager closed the connection during the handshake.
-    #[error("{}; it may be busy, or it may not be a manager", self.problem())]
+    #[error("it closed the connection during the handshake")]
     Closed,
     /// Another TLS error.
-    #[error("{}; check that a manager is listening at that address", self.problem())]
+    #[error("the TLS handshake failed: {0}")]
     Tls(io::Error),
     /// TLS setup failed on this side.
-    #[error("{0}; this is a bug in waxseal, not a problem with the cluster")]
+    #[error("failed to set up TLS on this node: {0}")]
     Setup(waxseal_ca::TlsError),
     /// The manager does not speak HTTP/2.
-    #[error("{}; check the address and port", self.problem())]
+    #[error("it did not respond like a manager: {0}")]
     Protocol(Box<dyn StdError + Send + Sync>),
 }
-
-const TIMEOUT_HINT: &str =
-    "check the address and make sure that a firewall isn't blocking traffic between the hosts";
 
 impl DialError {
     pub(super) fn new(address: &str, cause: Unreachable) -> DialError {
@@ -84,10 +77,25 @@ impl DialError {
         }
     }
 
-    /// Returns the message without the advice.
-    pub fn problem(&self) -> String {
-        let (address, cause) = (&self.address, self.cause.problem());
-        format!("cannot reach the manager at {address}: {cause}")
+    /// Classifies the failure for a node that is already a member.
+    pub fn obstacle(&self) -> Obstacle {
+        match self.cause {
+            Unreachable::Refused
+            | Unreachable::Timeout
+            | Unreachable::Network(_)
+            | Unreachable::Closed
+            | Unreachable::Distrusted(Distrust::NoResponse) => Obstacle::Unreachable,
+            Unreachable::Clock { .. } => Obstacle::Clock,
+            Unreachable::CaExpired(_) => Obstacle::CaExpired,
+            Unreachable::CertificateRefused { .. } => Obstacle::NeedsCertificate,
+            Unreachable::Distrusted(Distrust::Outdated) => Obstacle::Untrusted,
+            Unreachable::UnknownIssuer
+            | Unreachable::NotAManager
+            | Unreachable::Distrusted(Distrust::Unlisted)
+            | Unreachable::Tls(_)
+            | Unreachable::Protocol(_) => Obstacle::WrongServer,
+            Unreachable::Setup(_) => Obstacle::Other,
+        }
     }
 
     /// Returns true if a certificate was rejected, in which case retrying won't help until
@@ -105,39 +113,6 @@ impl DialError {
 }
 
 impl Unreachable {
-    fn problem(&self) -> String {
-        match self {
-            Self::Refused => "connection refused".into(),
-            Self::Timeout => "no response within 5 s".into(),
-            Self::Network(error) => error.to_string(),
-            Self::Clock { skew } => skew.clone(),
-            Self::CaExpired(error) => error.to_string(),
-            Self::UnknownIssuer => "its certificate was not issued by this cluster's CA".into(),
-            Self::NotAManager => "its certificate is not a manager certificate".into(),
-            Self::Distrusted(why) => why.to_string(),
-            Self::CertificateRefused { alert } => {
-                format!("it rejected this node's certificate ({alert})")
-            }
-            Self::Closed => "it closed the connection during the handshake".into(),
-            Self::Tls(error) => format!("the TLS handshake failed: {error}"),
-            Self::Setup(error) => error.to_string(),
-            Self::Protocol(error) => format!("it did not respond like a manager: {error}"),
-        }
-    }
-
-    /// Returns a hint for an operator who is joining a node, without the cause.
-    pub fn hint(&self) -> &'static str {
-        match self {
-            Unreachable::Refused => {
-                "check that a manager is running there and that the address and port match the \
-                 output of `docker swarm join-token worker`"
-            }
-            Unreachable::Timeout => TIMEOUT_HINT,
-            Unreachable::CaExpired(_) => "run `waxseal status` on the manager",
-            _ => "check the address and the network between the hosts",
-        }
-    }
-
     pub(super) fn tcp(error: io::Error) -> Unreachable {
         match error.kind() {
             io::ErrorKind::ConnectionRefused => Unreachable::Refused,

@@ -2,11 +2,13 @@
 
 use tonic::{Code, Status, metadata::MetadataValue};
 use waxseal_ca::{IssuanceRefusal, reclaim::ReclaimRefusal};
-use waxseal_cluster::Refusal;
+use waxseal_cluster::{Refusal, problem::Obstacle};
 
 use crate::text::peer_text;
 
 const REASON_KEY: &str = "waxseal-reason";
+/// Holds a message without the advice that [`with_advice`] added.
+const PROBLEM_KEY: &str = "waxseal-problem-bin";
 
 /// Why a call was rejected, for the errors that callers act on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,6 +33,10 @@ pub enum Reason {
     AwaitsApproval,
     /// The certificate's issuer is unknown or compromised, so it can't be used to rejoin.
     UntrustedIssuer,
+    /// The caller's clock differs too much from the manager's.
+    ClockSkew,
+    /// The leader can't connect to the address that the caller advertises.
+    NotReachable,
 }
 
 /// The status codes and texts that identify a reason if the peer doesn't send one. Docker and older
@@ -60,6 +66,8 @@ impl Reason {
         (Reason::UnsavedValues, "unsaved-values"),
         (Reason::AwaitsApproval, "awaits-approval"),
         (Reason::UntrustedIssuer, "untrusted-issuer"),
+        (Reason::ClockSkew, "clock-skew"),
+        (Reason::NotReachable, "not-reachable"),
     ];
 
     /// Adds this reason to a status, replacing any other.
@@ -93,13 +101,47 @@ impl Reason {
     }
 }
 
+/// Classifies a manager's response to this node.
+pub fn obstacle_in(status: &Status) -> Obstacle {
+    match (Reason::of(status), status.code()) {
+        (Some(reason), _) if reason.is_final() => Obstacle::Rejected,
+        (Some(Reason::UntrustedIssuer), _) => Obstacle::UntrustedIssuer,
+        (Some(Reason::AwaitsApproval | Reason::UnsavedValues), _) => Obstacle::AwaitsApproval,
+        (Some(Reason::RoleChanged), _) => Obstacle::NeedsCertificate,
+        (Some(Reason::ClockSkew), _) => Obstacle::Clock,
+        (None, Code::Unavailable | Code::DeadlineExceeded) => Obstacle::Unreachable,
+        _ => Obstacle::Other,
+    }
+}
+
+/// Appends advice for a stock engine, which shows nothing but the message. A Waxseal node reads the
+/// message with [`problem_text`], and takes the fix from its own catalog.
+pub fn with_advice(status: Status, advice: &str) -> Status {
+    let mut metadata = status.metadata().clone();
+    let problem = MetadataValue::from_bytes(status.message().as_bytes());
+    metadata.insert_bin(PROBLEM_KEY, problem);
+    let message = format!("{}; {advice}", status.message());
+    Status::with_metadata(status.code(), message, metadata)
+}
+
+/// Returns a peer's message without the advice for stock engines, escaped and truncated.
+pub fn problem_text(status: &Status) -> String {
+    let problem = status.metadata().get_bin(PROBLEM_KEY);
+    match problem.and_then(|value| value.to_bytes().ok()) {
+        Some(bytes) => peer_text(&String::from_utf8_lossy(&bytes)),
+        None if status.message().is_empty() => status.code().description().to_lowercase(),
+        None => peer_text(status.message()),
+    }
+}
+
 /// Returns the status for a node that has a certificate from this cluster but no record in it.
 pub fn unknown_node_status(node_id: &str) -> Status {
-    Reason::UnknownNode.attach(Status::not_found(format!(
+    let status = Status::not_found(format!(
         "node not registered: this cluster has no record of node {node_id}, possibly because it \
-         was restored from an older backup; run `waxseal node rejoin` on a worker, or `docker \
-         swarm leave --force`, then join it again"
-    )))
+         was restored from an older backup"
+    ));
+    let advice = "run `docker swarm leave --force` on that node, then join it again";
+    with_advice(Reason::UnknownNode.attach(status), advice)
 }
 
 /// Returns the status for a rejected command.
@@ -123,6 +165,14 @@ pub fn refusal_status(refusal: &Refusal) -> Status {
 /// An invalid token gets swarmkit's message, which clients recognize. The hint after it is always
 /// the same, so that it doesn't reveal whether the token was ever valid.
 pub fn issuance_status(refusal: &IssuanceRefusal) -> Status {
+    let rejected = |reason: Reason, code| {
+        let advice =
+            "run `docker swarm leave` on that node, then use a token to join it as a new node";
+        with_advice(
+            reason.attach(Status::new(code, refusal.to_string())),
+            advice,
+        )
+    };
     let code = match refusal {
         IssuanceRefusal::Token(_) => {
             return Status::invalid_argument(
@@ -132,11 +182,21 @@ pub fn issuance_status(refusal: &IssuanceRefusal) -> Status {
             );
         }
         IssuanceRefusal::Csr(_) => Code::InvalidArgument,
-        IssuanceRefusal::OtherCluster
-        | IssuanceRefusal::NodeRemoved { .. }
-        | IssuanceRefusal::ForgedRole { .. } => Code::PermissionDenied,
-        IssuanceRefusal::CertificateNotValid => Code::Unauthenticated,
-        IssuanceRefusal::UnknownNode { .. } => Code::NotFound,
+        IssuanceRefusal::OtherCluster => {
+            return rejected(Reason::CertificateRetired, Code::PermissionDenied);
+        }
+        IssuanceRefusal::NodeRemoved { .. } => {
+            return rejected(Reason::Removed, Code::PermissionDenied);
+        }
+        IssuanceRefusal::UnknownNode { .. } => {
+            return rejected(Reason::UnknownNode, Code::NotFound);
+        }
+        IssuanceRefusal::CertificateNotValid => {
+            let status = Reason::ClockSkew.attach(Status::unauthenticated(refusal.to_string()));
+            let advice = "check the clocks on both hosts, or run `docker swarm leave` on that node and join again";
+            return with_advice(status, advice);
+        }
+        IssuanceRefusal::ForgedRole { .. } => Code::PermissionDenied,
         IssuanceRefusal::KeyInUse => Code::AlreadyExists,
         IssuanceRefusal::ManagersNotAllowed => Code::FailedPrecondition,
         _ => Code::Unknown,
@@ -147,7 +207,16 @@ pub fn issuance_status(refusal: &IssuanceRefusal) -> Status {
 /// Returns the status for a rejected rejoin request.
 pub fn rejoin_status(refusal: &ReclaimRefusal) -> Status {
     let code = match refusal {
-        ReclaimRefusal::NoBinding | ReclaimRefusal::Skew { .. } => Code::FailedPrecondition,
+        ReclaimRefusal::NoBinding => Code::FailedPrecondition,
+        ReclaimRefusal::Skew { .. } => {
+            return Reason::ClockSkew.attach(Status::failed_precondition(refusal.to_string()));
+        }
+        ReclaimRefusal::OtherCluster
+        | ReclaimRefusal::Revoked { .. }
+        | ReclaimRefusal::PossibleClone { .. } => {
+            return Reason::CertificateRetired
+                .attach(Status::permission_denied(refusal.to_string()));
+        }
         ReclaimRefusal::Certificate(_) | ReclaimRefusal::Csr(_) => Code::InvalidArgument,
         ReclaimRefusal::BadProof => Code::Unauthenticated,
         ReclaimRefusal::KeyInUse => Code::AlreadyExists,
@@ -210,6 +279,15 @@ mod tests {
             .metadata_mut()
             .insert(REASON_KEY, MetadataValue::from_static("newer"));
         assert_eq!(Reason::of(&status), None);
+    }
+
+    #[test]
+    fn only_a_stock_engine_sees_the_advice() {
+        let sent = with_advice(Reason::Removed.attach(Status::not_found("a; b\n")), "do c");
+        let received = Status::from_header_map(sent.into_http::<()>().headers()).unwrap();
+        assert_eq!(received.message(), "a; b\n; do c");
+        assert_eq!(problem_text(&received), "a; b\\n");
+        assert_eq!(obstacle_in(&received), Obstacle::Rejected);
     }
 
     #[test]

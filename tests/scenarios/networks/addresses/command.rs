@@ -254,3 +254,34 @@ fn the_command_completes_a_move_to_a_host_with_another_interface() -> Result<()>
         Ok(())
     })
 }
+
+#[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
+fn a_worker_that_would_not_listen_on_its_address_is_not_promoted() -> Result<()> {
+    scenario("address-promotion", |scene| {
+        let switch = on_two_networks(scene, 2, "eth1")?;
+        let manager = start_daemon(scene, &switch, 0)?;
+        let worker = start_daemon(scene, &switch, 1)?;
+        init(&manager, "--advertise-addr eth0")?;
+        join(
+            &worker,
+            &manager,
+            "worker",
+            "--advertise-addr eth0 --listen-addr eth1",
+        )?;
+        let id = node_id(&worker.engine)?;
+        let said = manager.cli.fails(&["node", "promote", &id])?;
+        let flag = format!("--listen-addr {}:2377", worker.address);
+        ensure!(said.contains(&flag) && !said.contains("disk"), "{said}");
+        let node = inspect(&manager, &worker)?;
+        ensure!(
+            node["Spec"]["Role"] == "worker" && node["Status"]["State"] == "ready",
+            "{node}"
+        );
+        change(&worker, &flag)?;
+        manager.cli.ok(&["node", "promote", &id])?;
+        eventually("the node is a manager", SOON, || {
+            worker.cli.ok_line("node ls").map(drop)
+        })
+    })
+}

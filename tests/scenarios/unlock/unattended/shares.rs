@@ -85,7 +85,16 @@ fn shares_unlock_a_manager_together_until_the_key_is_rotated() -> Result<()> {
         ensure!(enter(&node, &new[4].to_lowercase())?.contains("2 more are needed"));
         ensure!(enter(&node, &new[4])?.contains("2 more are needed"));
         ensure!(enter(&node, &other[0])?.contains("2 more are needed"));
-        ensure!(enter(&node, &new[1])?.contains("1 more is needed"));
+        // Docker's route can't take a share, but the command doesn't need `--share`.
+        let body = serde_json::json!({"UnlockKey": new[1]});
+        let said = node.engine.call("POST", "/swarm/unlock", Some(&body))?;
+        let said = said.expect(400)?.message()?;
+        ensure!(
+            said.contains("unlock --share") && !said.contains(&new[1]),
+            "{said}"
+        );
+        let said = node.cli.ok_with_input(&["unlock"], new[1].as_bytes())?;
+        ensure!(said.contains("1 more is needed"), "{said}");
         let said = node.cli.run(&["status"])?.out();
         ensure!(said.contains("2 of 3 required shares"), "{said}");
         ensure!(enter(&node, &new[2])?.contains("unlocked"));
@@ -97,7 +106,7 @@ fn shares_unlock_a_manager_together_until_the_key_is_rotated() -> Result<()> {
         node.restart()?;
         node.reaches("locked")?;
         enter(&node, &new[0])?;
-        node.unlock(&key)?;
+        ensure!(enter(&node, &key)?.contains("unlocked"));
         let status = node.engine.get("/waxseal/v1/status")?;
         ensure!(status["unlock_shares"].is_null(), "{status}");
         let text = std::fs::read_to_string(node.log())?;

@@ -51,6 +51,10 @@ const ACTIONS: &[(&str, Action)] = &[
     ("synchronize the clocks", Action::SynchronizeClocks),
     ("fix the cause, and restart", Action::Restart),
     ("restart the daemon", Action::Restart),
+    ("check the disk and its free space", Action::Restart),
+    ("restore the ", Action::Restart),
+    ("mount the disk", Action::Restart),
+    ("on that node: check this host's clock", Action::SetClock),
     (
         "run waxseal swarm leave --force on this node",
         Action::Rejoin,
@@ -113,10 +117,15 @@ const ACTIONS: &[(&str, Action)] = &[
     // The keyring decides when to read the unlock key.
     ("run waxseal swarm unlock-key", Action::Nothing),
     // `approve_rejoins` follows this advice.
-    ("if the managers are holding this node", Action::Nothing),
     ("on a manager, run waxseal node returns", Action::Nothing),
     ("approve each node", Action::Nothing),
-    ("on that node, ", Action::Nothing),
+    ("on that node", Action::Nothing),
+    ("decide which of the two swarms", Action::Nothing),
+    ("if this host is a copy", Action::Nothing),
+    ("run waxseal status on another manager", Action::Nothing),
+    ("wait for the rotation", Action::Nothing),
+    ("on a manager, run waxseal ca status", Action::Nothing),
+    ("run waxseal manager peer", Action::NamePeer),
     ("on the host that you don't want", Action::Nothing),
     ("wait a moment", Action::Nothing),
     ("check again", Action::Nothing),

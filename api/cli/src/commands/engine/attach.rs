@@ -8,7 +8,7 @@ use serde_json::Value;
 use tokio::time::timeout;
 use waxseal_api_types::{docker::LocalNodeState, status::NodeStatus};
 use waxseal_client::{Client, DEFAULT_SOCKET, Socket};
-use waxseal_daemon::{ENGINE_SOCKET_BEHIND, LIVE_RESTORE_WARNING, authorization_warning};
+use waxseal_daemon::{ENGINE_SOCKET_BEHIND, authorization_problem, live_restore_problem, with_fix};
 
 use super::{
     host::{Host, SocketId},
@@ -166,9 +166,13 @@ async fn warn_of_engine_settings(host: &Host) {
 
 fn setting_warnings(info: &Value) -> Vec<String> {
     let plugins = Vec::<String>::deserialize(&info["Plugins"]["Authorization"]);
-    let mut warnings = Vec::from_iter(authorization_warning(&plugins.unwrap_or_default()));
+    let mut warnings = Vec::from_iter(
+        authorization_problem(&plugins.unwrap_or_default())
+            .as_ref()
+            .map(with_fix),
+    );
     if info["LiveRestoreEnabled"] == true {
-        warnings.push(LIVE_RESTORE_WARNING.to_owned());
+        warnings.push(with_fix(&live_restore_problem()));
     }
     warnings
 }
@@ -270,7 +274,7 @@ mod tests {
     #[test]
     fn live_restore_gets_a_warning_only_while_it_is_on() {
         let warnings = |on: bool| setting_warnings(&serde_json::json!({"LiveRestoreEnabled": on}));
-        assert_eq!(warnings(true), [LIVE_RESTORE_WARNING]);
+        assert_eq!(warnings(true), [with_fix(&live_restore_problem())]);
         assert!(warnings(false).is_empty());
     }
 

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use tokio::time::timeout;
 use waxseal_api_types::status::HostEngine;
 use waxseal_client::Client;
-use waxseal_daemon::authorization_warning;
+use waxseal_daemon::{authorization_problem, with_fix};
 
 use super::{
     host::{Host, SocketId},
@@ -78,7 +78,9 @@ pub(super) async fn run(client: &Client, args: &Args) -> Result<(), Failure> {
     pairs.add_all("Problem", &engine.problem);
     pairs.add_all(
         "Warning",
-        authorization_warning(&engine.authorization_plugins),
+        authorization_problem(&engine.authorization_plugins)
+            .as_ref()
+            .map(with_fix),
     );
     match args.format {
         Format::Json => output::json(&raw),

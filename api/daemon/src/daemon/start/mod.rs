@@ -6,15 +6,12 @@ mod retry;
 use std::sync::Arc;
 
 use waxseal_autolock::{LocalNodeEvent, LocalNodeState, UnlockKey};
-use waxseal_cluster::chain_text;
+use waxseal_cluster::{chain_text, problem::StartFailure};
 
 use self::restore_from_log::{restore_certificates, restore_node_file};
 use crate::{
     address::host_of,
-    daemon::{
-        Control, Daemon, LOCKED_TEXT,
-        status::{next_steps::StateCopy, view::View},
-    },
+    daemon::{Control, Daemon, LOCKED_TEXT, status::view::View},
     error::MemberError,
     files::{
         data_root::NODE_FILE,
@@ -59,7 +56,7 @@ impl Daemon {
             Ok(true) => return,
             Err(error) => {
                 let cause = format!("cannot resume the takeover: {}", chain_text(&*error));
-                self.enter_error_state(control, cause, "");
+                self.enter_error_state(control, StartFailure::Other, cause, "");
                 return self.resume_when_repaired(false);
             }
         }
@@ -98,25 +95,26 @@ impl Daemon {
         let root = &self.context.storage.root;
         let swarm = root.swarm();
         let swarm = swarm.display();
-        let cause = match root.has_swarm() {
+        let (failure, cause) = match root.has_swarm() {
             Ok(false) if root.read_role_marker().is_none() => {
                 self.context.identities.clear();
                 return self.release_engine();
             }
-            Ok(false) => format!(
-                "{swarm} is empty, but this node was part of a swarm when the daemon last ran. \
-                 Mount the disk if it isn't mounted, or restore the directory and restart the \
-                 daemon; {}",
-                StateCopy::from_disk(&self.context.storage).recovery_hint()
+            Ok(false) => (
+                StartFailure::MissingDirectory,
+                format!(
+                    "{swarm} is empty, but this node was part of a swarm when the daemon last ran"
+                ),
             ),
-            Ok(true) => format!(
-                "{swarm} contains cluster state, but {NODE_FILE} and the key file are missing; \
-                 restore them from a backup; {}",
-                StateCopy::from_disk(&self.context.storage).recovery_hint()
+            Ok(true) => (
+                StartFailure::LostFile,
+                format!(
+                    "{swarm} contains cluster state, but {NODE_FILE} and the key file are missing"
+                ),
             ),
-            Err(error) => format!("cannot read {swarm}: {error}"),
+            Err(error) => (StartFailure::Disk, format!("cannot read {swarm}: {error}")),
         };
-        self.enter_error_state(control, cause, "");
+        self.enter_error_state(control, failure, cause, "");
         self.resume_when_repaired(false);
     }
 
@@ -176,20 +174,7 @@ impl Daemon {
         error: &MemberError,
         addr: &str,
     ) {
-        let mut cause = chain_text(error);
-        if error.is_loss() {
-            cause = format!(
-                "{cause}; {}",
-                StateCopy::from_disk(&self.context.storage).recovery_hint()
-            );
-        }
-        self.enter_error_state(control, cause, addr);
-        if error.is_clock_error() {
-            self.set_view(View {
-                clock_is_off: true,
-                ..self.view().as_ref().clone()
-            });
-        }
+        self.enter_error_state(control, error.failure(), chain_text(error), addr);
         self.resume_when_repaired(error.is_full());
     }
 }

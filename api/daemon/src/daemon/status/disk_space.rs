@@ -13,7 +13,7 @@ use rustix::{
     fs::{Mode, OFlags, StatVfs, StatVfsMountFlags},
     io::Errno,
 };
-use waxseal_api::{Warning, WarningCode};
+use waxseal_cluster::problem::{Cause, Problem};
 use waxseal_raft_store::Disk;
 
 /// With less free space than this, writing the Raft log or task output can fail at any time.
@@ -42,21 +42,21 @@ pub(crate) struct SlowChecks {
 
 impl SlowChecks {
     /// Returns the last result without waiting.
-    pub(super) fn warning(
+    pub(super) fn problem(
         &self,
         disk: &Arc<dyn Disk>,
         data_root: &Path,
         engine_root: Option<PathBuf>,
-    ) -> Option<Warning> {
+    ) -> Option<Problem> {
         // A simulated disk has no statistics, and its results must not depend on the real disk.
         if matches!(disk.statistics(data_root), Ok(None)) {
             return None;
         }
         let (disk, mut dirs) = (Arc::clone(disk), engine_dirs(engine_root));
-        let space = move |dir: &Path| warning(&*disk, dir, LOW_SPACE_BYTES);
-        let space = (self.engine_space).warning(CHECK_INTERVAL, dirs.clone(), space);
+        let space = move |dir: &Path| problem(&*disk, dir, LOW_SPACE_BYTES);
+        let space = (self.engine_space).problem(CHECK_INTERVAL, dirs.clone(), space);
         dirs.push(data_root.to_owned());
-        worst([space, self.writes.warning(PROBE_INTERVAL, dirs, probe)])
+        worst([space, self.writes.problem(PROBE_INTERVAL, dirs, probe)])
     }
 }
 
@@ -73,25 +73,25 @@ struct LastCheck {
     started: Option<Instant>,
     /// The directory that is being checked.
     running: Option<PathBuf>,
-    warning: Option<Warning>,
+    problem: Option<Problem>,
 }
 
 impl BackgroundCheck {
     /// Returns the last result without waiting, and starts another check if one is due.
-    fn warning(
+    fn problem(
         self: &Arc<Self>,
         healthy_interval: Duration,
         dirs: Vec<PathBuf>,
-        check: impl Fn(&Path) -> Option<Warning> + Send + 'static,
-    ) -> Option<Warning> {
+        check: impl Fn(&Path) -> Option<Problem> + Send + 'static,
+    ) -> Option<Problem> {
         let first = dirs.first()?.clone();
         let mut last = self.0.lock();
         let age = last.started.map_or(Duration::MAX, |at| at.elapsed());
         if let Some(dir) = last.running.as_ref().filter(|_| age >= CHECK_TIMEOUT) {
             let text = format!("the disk for {} isn't responding", dir.display());
-            return Some(WarningCode::LowDiskSpace.warning(text));
+            return Some(Cause::LowDiskSpace.problem(text));
         }
-        let interval = (last.warning.as_ref()).map_or(healthy_interval, |_| CHECK_INTERVAL);
+        let interval = (last.problem.as_ref()).map_or(healthy_interval, |_| CHECK_INTERVAL);
         if last.running.is_none() && age >= interval {
             let this = Arc::clone(self);
             // Unlike a blocking task, a thread that hangs doesn't delay the daemon's shutdown.
@@ -101,56 +101,56 @@ impl BackgroundCheck {
                     check(dir)
                 }));
                 let mut last = this.0.lock();
-                (last.running, last.warning) = (None, found);
+                (last.running, last.problem) = (None, found);
             });
             (last.started, last.running) = (Some(Instant::now()), spawned.ok().map(|_| first));
         }
-        last.warning.clone()
+        last.problem.clone()
     }
 }
 
-/// Returns the first of the most serious warnings, because the directories often share a disk.
-pub(super) fn worst(warnings: impl IntoIterator<Item = Option<Warning>>) -> Option<Warning> {
-    let warnings = warnings.into_iter().flatten();
-    warnings.min_by_key(|warning| warning.code != WarningCode::LowDiskSpace)
+/// Returns the first of the most serious problems, because the directories often share a disk.
+pub(super) fn worst(problems: impl IntoIterator<Item = Option<Problem>>) -> Option<Problem> {
+    let problems = problems.into_iter().flatten();
+    problems.min_by_key(|problem| problem.cause != Cause::LowDiskSpace)
 }
 
-/// Returns a warning if the disk is filling up, full, read-only, or failing.
-pub(super) fn warning(disk: &dyn Disk, dir: &Path, min_bytes: u64) -> Option<Warning> {
-    let (code, problem) = match disk.statistics(dir) {
-        Ok(statistics) => problem(&statistics?, min_bytes)?,
+/// Returns a problem if the disk is filling up, full, read-only, or failing.
+pub(super) fn problem(disk: &dyn Disk, dir: &Path, min_bytes: u64) -> Option<Problem> {
+    let (cause, state) = match disk.statistics(dir) {
+        Ok(statistics) => shortage(&statistics?, min_bytes)?,
         Err(error) => return failure(dir, &error),
     };
-    Some(code.warning(format!("the disk of {} is {problem}", dir.display())))
+    Some(cause.problem(format!("the disk of {} is {state}", dir.display())))
 }
 
 /// Opens a file without a name. Since Linux 6.12, ext4 rejects writes after an error without
 /// setting the read-only flag.
-fn probe(dir: &Path) -> Option<Warning> {
+fn probe(dir: &Path) -> Option<Problem> {
     let flags = OFlags::TMPFILE | OFlags::WRONLY | OFlags::CLOEXEC;
     probe_failure(dir, rustix::fs::open(dir, flags, Mode::RUSR).err()?)
 }
 
 /// Other errors don't show a fault. For example, NFS doesn't support the probe.
-fn probe_failure(dir: &Path, error: Errno) -> Option<Warning> {
+fn probe_failure(dir: &Path, error: Errno) -> Option<Problem> {
     failure(dir, &error.into()).filter(|_| matches!(error, Errno::ROFS | Errno::IO))
 }
 
-fn failure(dir: &Path, error: &io::Error) -> Option<Warning> {
+fn failure(dir: &Path, error: &io::Error) -> Option<Problem> {
     let is_fault = !matches!(
         error.kind(),
         ErrorKind::NotFound | ErrorKind::PermissionDenied
     );
     let text = format!("the disk of {} is failing: {error}", dir.display());
-    is_fault.then(|| WarningCode::LowDiskSpace.warning(text))
+    is_fault.then(|| Cause::LowDiskSpace.problem(text))
 }
 
 /// Reserved blocks don't count as space, even for root. Tasks may run as other users, and ext4
 /// keeps some of those blocks from everyone.
-fn problem(disk: &StatVfs, min_bytes: u64) -> Option<(WarningCode, String)> {
+fn shortage(disk: &StatVfs, min_bytes: u64) -> Option<(Cause, String)> {
     if disk.f_flag.contains(StatVfsMountFlags::RDONLY) {
         let text = "read-only, so tasks can't start".to_owned();
-        return Some((WarningCode::LowDiskSpace, text));
+        return Some((Cause::LowDiskSpace, text));
     }
     let bytes = |blocks: u64| blocks.saturating_mul(disk.f_frsize);
     let available = bytes(disk.f_bavail);
@@ -158,16 +158,11 @@ fn problem(disk: &StatVfs, min_bytes: u64) -> Option<(WarningCode, String)> {
     let full = |left: String| {
         let effect = "so task output may be lost and changes may fail";
         (
-            WarningCode::LowDiskSpace,
+            Cause::LowDiskSpace,
             format!("full or almost full ({left} left), {effect}"),
         )
     };
-    let filling = |left: String| {
-        (
-            WarningCode::DiskFilling,
-            format!("filling up ({left} left)"),
-        )
-    };
+    let filling = |left: String| (Cause::DiskFilling, format!("filling up ({left} left)"));
     // Some file systems don't count inodes, and report 0 of 0.
     Some(if available < min_bytes {
         full(format!("{} KiB", available >> 10))
@@ -193,28 +188,28 @@ mod tests {
     fn an_engine_disk_that_is_full_or_hangs_is_reported() {
         let (checks, real) = (SlowChecks::default(), Arc::new(OsDisk) as Arc<dyn Disk>);
         // This file system has no free blocks.
-        let found = || checks.warning(&real, Path::new("/proc"), Some("/proc".into()));
+        let found = || checks.problem(&real, Path::new("/proc"), Some("/proc".into()));
         assert_eq!(found(), None);
         while Arc::strong_count(&checks.engine_space) > 1 {
             thread::yield_now();
         }
-        assert!(found().unwrap().message.contains("the disk of /proc is"));
+        assert!(found().unwrap().text.contains("the disk of /proc is"));
         let hanging = BackgroundCheck(Mutex::new(LastCheck {
             started: Some(Instant::now() - CHECK_TIMEOUT),
             running: Some(CONTAINERD_ROOT.into()),
-            warning: None,
+            problem: None,
         }));
         let dirs = engine_dirs(Some("/srv/docker".into()));
         assert!(dirs.contains(&CONTAINERD_ROOT.into()));
-        let found = Arc::new(hanging).warning(CHECK_INTERVAL, dirs, |_| None);
-        assert!(found.unwrap().message.contains("blobs isn't responding"));
+        let found = Arc::new(hanging).problem(CHECK_INTERVAL, dirs, |_| None);
+        assert!(found.unwrap().text.contains("blobs isn't responding"));
     }
 
     #[test]
     fn a_disk_that_fails_is_reported_but_a_missing_directory_is_not() {
-        let check = |dir| warning(&OsDisk, Path::new(dir), 0);
+        let check = |dir| problem(&OsDisk, Path::new(dir), 0);
         assert_eq!(check("/proc/missing"), None);
-        assert!(check("/dev/null/x").unwrap().message.contains("is failing"));
+        assert!(check("/dev/null/x").unwrap().text.contains("is failing"));
         let dir = tempfile::tempdir().unwrap();
         assert_eq!(probe(dir.path()), None);
         assert_eq!(dir.path().read_dir().unwrap().count(), 0);
@@ -227,19 +222,19 @@ mod tests {
     }
 
     /// Returns the problem of a disk with these sizes in MiB, and this percentage of free inodes.
-    fn check(size: u64, free: u64, available: u64, inodes: u64) -> Option<(WarningCode, String)> {
+    fn check(size: u64, free: u64, available: u64, inodes: u64) -> Option<(Cause, String)> {
         let mut disk = statvfs("/").unwrap();
         (disk.f_flag, disk.f_frsize) = (StatVfsMountFlags::empty(), 1 << 20);
         (disk.f_blocks, disk.f_bfree, disk.f_bavail) = (size, free, available);
         (disk.f_files, disk.f_ffree) = (100, inodes);
-        problem(&disk, LOW_SPACE_BYTES)
+        shortage(&disk, LOW_SPACE_BYTES)
     }
 
     #[test]
     fn a_full_ext4_disk_is_reported_despite_its_reserved_blocks() {
         for reserved in [16, 116] {
             let (code, text) = check(2000, reserved, 0, 50).unwrap();
-            assert_eq!(code, WarningCode::LowDiskSpace);
+            assert_eq!(code, Cause::LowDiskSpace);
             assert!(text.contains("(0 KiB left)"), "{text}");
         }
         let (_, text) = check(2000, 1000, 1000, 0).unwrap();
@@ -255,22 +250,19 @@ mod tests {
         ] {
             assert_eq!(check(size, enough, enough, 50), None);
             let (code, _) = check(size, little, little, 50).unwrap();
-            assert_eq!(code, WarningCode::DiskFilling);
+            assert_eq!(code, Cause::DiskFilling);
         }
-        assert_eq!(
-            check(2000, 1000, 1000, 4).unwrap().0,
-            WarningCode::DiskFilling
-        );
+        assert_eq!(check(2000, 1000, 1000, 4).unwrap().0, Cause::DiskFilling);
     }
 
     #[test]
     fn a_filling_disk_does_not_hide_a_full_one() {
-        let codes = [WarningCode::DiskFilling, WarningCode::LowDiskSpace];
+        let codes = [Cause::DiskFilling, Cause::LowDiskSpace];
         assert_eq!(
-            worst(codes.map(|code| Some(code.warning(""))))
+            worst(codes.map(|code| Some(code.problem(""))))
                 .unwrap()
-                .code,
-            codes[1]
+                .cause,
+            Cause::LowDiskSpace
         );
     }
 }

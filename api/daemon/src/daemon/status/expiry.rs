@@ -2,26 +2,18 @@
 //! expired may not have one.
 
 use time::OffsetDateTime;
-use waxseal_api::{Warning, WarningCode, health::retry_severity};
-use waxseal_api_types::findings::Severity;
 use waxseal_ca::{CaKind, CaValidity};
 use waxseal_cluster::{
     State,
-    trust::expiry::{ClusterCa, Holders},
+    problem::{Deadline, Holders, Problem},
+    trust::expiry::ClusterCa,
 };
 
 use super::view::View;
 
-pub(super) fn warnings(view: &View, now: OffsetDateTime) -> Vec<Warning> {
-    let warning = |ca: &ClusterCa| {
-        let code = match ca.holders {
-            Holders::Nodes => WarningCode::NodeCaExpiring,
-            Holders::Users => WarningCode::UserCaExpiring,
-            Holders::Services => WarningCode::IdentityRootValidity,
-        };
-        Some(code.warning(ca.warning(now)?))
-    };
-    known_cas(view).iter().filter_map(warning).collect()
+pub(super) fn problems(view: &View, now: OffsetDateTime) -> Vec<Problem> {
+    let cas = known_cas(view).into_iter();
+    cas.filter_map(|ca| ca.problem(now)).collect()
 }
 
 /// Returns the earliest expiration for each kind of certificate, with its metric label.
@@ -48,11 +40,14 @@ pub(crate) fn node_expiration(view: &View) -> Option<OffsetDateTime> {
     Some(tls.credentials()?.not_after(&tls.trust()))
 }
 
-/// Returns how serious it is if this node can't renew its certificate now.
-pub(super) fn renewal_severity(view: &View, now: OffsetDateTime) -> Option<Severity> {
+/// Returns how much time this node has to renew its certificate, unless that isn't valid yet.
+pub(super) fn renewal_deadline(view: &View, now: OffsetDateTime) -> Option<Deadline> {
     let credentials = view.local_manager.as_ref()?.tls.credentials()?;
     let (start, end) = (credentials.identity().not_before, node_expiration(view)?);
-    (start <= now).then(|| retry_severity(end - now, end - start))
+    (start <= now).then(|| Deadline {
+        left: end - now,
+        lifetime: end - start,
+    })
 }
 
 /// Returns the CAs in a manager's copy of the state, and any others that this node depends on.

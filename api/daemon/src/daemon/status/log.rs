@@ -1,5 +1,6 @@
 //! Logs the state of the node and its tasks.
 
+use waxseal_api::health::{code, with_fix};
 use waxseal_cluster::objects::TaskStatus;
 
 use crate::daemon::Daemon;
@@ -13,8 +14,8 @@ impl Daemon {
         let local = self.local_node();
         let (state, node, address) = (local.state, &local.node_id, &local.node_addr);
         tracing::info!(target: TARGET, ?state, %node, %address, error = %local.error, "node status");
-        for warning in &local.warnings {
-            tracing::info!(target: TARGET, "{}", warning.text());
+        for problem in local.problems.iter().filter(|it| code(it).is_some()) {
+            tracing::info!(target: TARGET, "{}", with_fix(problem));
         }
         if let Some(group) = self.manager_group() {
             let leader = group.leader.as_deref().unwrap_or("none");

@@ -2,21 +2,15 @@
 
 use std::sync::Arc;
 
-use waxseal_agent::SessionStatus;
 use waxseal_api::ClusterError;
 use waxseal_autolock::LocalNodeState;
-use waxseal_cluster::objects::{Node, NodeRole};
+use waxseal_cluster::{
+    objects::{Node, NodeRole},
+    problem::{Cause, Problem, StateCopy},
+};
 use waxseal_manager::Manager;
 
-use crate::{daemon::status::next_steps::StateCopy, member::local_manager::LocalManager};
-
-/// Warning for a manager whose cluster was recreated without it.
-pub(crate) const LEFT_BEHIND: &str = "this manager is no longer part of the swarm, which can happen after `docker swarm init \
-     --force-new-cluster`; run `docker swarm leave --force` on this node, then join it again";
-/// Replaces [`LEFT_BEHIND`] if the manager may have the only copy of a takeover's latest changes.
-pub(crate) const LEFT_IN_TAKEOVER: &str = "another host continued the takeover without this \
-     manager, possibly from an older state; run `waxseal takeover recover --lost NODE` on this \
-     node, and don't leave the swarm yet";
+use crate::member::local_manager::LocalManager;
 
 /// The part of [`Control`](crate::daemon::Control) that is visible to readers.
 #[derive(Clone)]
@@ -30,12 +24,11 @@ pub(crate) struct View {
     pub(crate) local_manager: Option<Arc<LocalManager>>,
     pub(crate) agent: Option<tokio::sync::watch::Receiver<waxseal_agent::AgentStatus>>,
     pub(crate) remotes: Vec<(String, String)>,
-    /// Whether the error state was caused by a wrong host clock.
-    pub(crate) clock_is_off: bool,
+
     /// True while a takeover or the way back keeps the node from running.
     pub(crate) is_moving: bool,
-    /// In the error state, whether deleting this node's files would lose the cluster state.
-    pub(crate) state_copy: StateCopy,
+    /// The cause of the error state. `error` has its text and its fix.
+    pub(crate) failure: Option<Problem>,
 }
 
 impl View {
@@ -56,30 +49,12 @@ impl View {
         agent.is_some_and(|agent| agent.borrow().session.is_registered())
     }
 
-    /// Returns true if this is a worker that an operator must allow to rejoin.
-    pub(crate) fn is_blocked_worker(&self) -> bool {
-        let session = self.agent.as_ref().map(|it| it.borrow().session.clone());
-        matches!(
-            session,
-            Some(SessionStatus::Failing {
-                is_blocked: true,
-                ..
-            })
-        ) && !self.is_manager()
-    }
-
-    /// Returns true if this node is a worker that rejects its managers or is no longer trusted by
-    /// them.
-    pub(crate) fn needs_rejoin(&self) -> bool {
-        let needs_rejoin = |status: &waxseal_agent::AgentStatus| match status.session {
-            SessionStatus::Registered { .. } => false,
-            SessionStatus::Failing { is_ahead: true, .. } => true,
-            _ => {
-                status.renewal.error.is_some()
-                    && (status.renewal.distrusts_manager || status.renewal.is_issuer_rejected)
-            }
-        };
-        self.agent.iter().any(|it| needs_rejoin(&it.borrow())) && !self.is_manager()
+    /// In the error state, returns whether deleting this node's files would lose the cluster state.
+    pub(crate) fn state_copy(&self) -> &StateCopy {
+        match self.failure.as_ref().map(|failure| &failure.cause) {
+            Some(Cause::Failed { copy, .. }) => copy,
+            _ => &StateCopy::None,
+        }
     }
 
     /// Returns true if this node has the manager role, even if the manager is not running.
@@ -89,22 +64,26 @@ impl View {
             .is_some_and(|local_manager| local_manager.is_manager())
     }
 
-    /// Returns true if the cluster was recreated without this manager.
-    pub(crate) fn is_left_behind(&self) -> bool {
+    /// Returns a problem if the cluster was recreated without this manager.
+    pub(crate) fn left_behind(&self) -> Option<Problem> {
         let local_manager = self.local_manager.as_ref();
-        local_manager.is_some_and(|local_manager| {
-            local_manager.manager().is_some() && local_manager.is_left_behind()
-        })
-    }
-
-    /// Returns true if this manager was left behind before all managers of a takeover had joined.
-    pub(crate) fn is_left_in_takeover(&self) -> bool {
+        let manager = local_manager.filter(|it| it.is_left_behind())?.manager()?;
+        // Until all managers of a takeover have joined, this one may have the latest changes.
         let is_awaited =
             |node: &Arc<Node>| node.role() == NodeRole::Manager && node.manager_status.is_none();
-        self.is_left_behind()
-            && self.manager().is_some_and(|manager| {
-                manager.read(|state| state.takeover().is_some() && state.nodes().any(is_awaited))
-            })
+        Some(
+            if manager.read(|state| state.takeover().is_some() && state.nodes().any(is_awaited)) {
+                Cause::LeftInTakeover.problem(
+                "another host continued the takeover without this manager, possibly from an older \
+                 state",
+            )
+            } else {
+                Cause::LeftBehind.problem(
+                "this manager is no longer part of the swarm, which can happen after `docker swarm \
+                 init --force-new-cluster`",
+            )
+            },
+        )
     }
 
     pub(crate) fn bare(state: LocalNodeState) -> View {
@@ -117,15 +96,15 @@ impl View {
             local_manager: None,
             agent: None,
             remotes: Vec::new(),
-            clock_is_off: false,
+
             is_moving: false,
-            state_copy: StateCopy::None,
+            failure: None,
         }
     }
 
     /// Returns the error for API callers if this node is a manager that failed to start.
     pub(crate) fn not_running(&self) -> Option<ClusterError> {
-        let is_manager = self.state == LocalNodeState::Error && self.state_copy != StateCopy::None;
+        let is_manager = *self.state_copy() != StateCopy::None;
         is_manager.then(|| {
             ClusterError::Unavailable(format!(
                 "This node is a swarm manager, but the manager is not running: {}",

@@ -298,7 +298,7 @@ impl Recovery {
         voters.retain(|member| member.voter && member.node_id != *own_id);
         let is_alone =
             !voters.is_empty() && voters.iter().all(|member| self.is_lost(&member.node_id));
-        if is_alone || self.daemon.view().is_left_behind() {
+        if is_alone || self.daemon.view().left_behind().is_some() {
             let found = self.find_with_incarnation(&self.survivors, &[Controller::Waxseal]);
             if let Some((peer, incarnation)) = found.await? {
                 let own = manager.read(|state| state.cluster().map(|cluster| cluster.incarnation));

@@ -3,11 +3,14 @@
 use std::{sync::Arc, time::Duration};
 
 use waxseal_api::ClusterError;
+use waxseal_api::health::with_fix;
+use waxseal_cluster::problem::Problem;
 use waxseal_cluster::{Backoff, chain_text};
 
 use crate::{
     daemon::{Control, Daemon},
     member::unlock::peers::PeersError,
+    unlock::failed,
     unlock::{UnlockMethod, UnlockSettings},
 };
 
@@ -76,7 +79,8 @@ impl Daemon {
             {
                 tracing::warn!(
                     way = method.name(),
-                    "this manager is still locked: {problem}"
+                    "this manager is still locked: {}",
+                    with_fix(&problem)
                 );
             }
         }
@@ -87,16 +91,16 @@ impl Daemon {
         self: &Arc<Daemon>,
         settings: &UnlockSettings,
         method: UnlockMethod,
-    ) -> Result<(), String> {
+    ) -> Result<(), Problem> {
         let keys = match method {
             UnlockMethod::Peers => match self.context.ask_managers().await {
                 Ok(keys) => keys,
-                // A locked manager doesn't listen, so the error's advice would mislead.
+                // A locked manager doesn't listen, so the error alone would mislead.
                 Err(PeersError::Unreachable(error)) => {
                     tracing::info!(%error, "failed to ask the other managers for the unlock key");
-                    return Err(NO_PEERS.to_owned());
+                    return Err(failed(NO_PEERS));
                 }
-                Err(error) => return Err(chain_text(&error)),
+                Err(error) => return Err(failed(chain_text(&error))),
             },
             method => settings.fetch(method).await?,
         };
@@ -106,10 +110,10 @@ impl Daemon {
         // Spawned so that a daemon shutdown doesn't drop a partially started manager.
         let unlocking =
             tokio::spawn(async move { daemon.unlock_with_saved(&keys, method, from).await });
-        match unlocking.await.map_err(|error| error.to_string())? {
+        match unlocking.await.map_err(|error| failed(error.to_string()))? {
             Ok(()) => Ok(()),
             Err(ClusterError::WrongUnlockKey) => Err(settings.outdated(method, true)),
-            Err(error) => Err(chain_text(&error)),
+            Err(error) => Err(failed(chain_text(&error))),
         }
     }
 }

@@ -7,7 +7,7 @@ mod shares;
 use std::{sync::Arc, time::Duration};
 
 use waxseal_api::{ClusterError, Unlocked};
-use waxseal_autolock::{LocalNodeEvent, UnlockKey};
+use waxseal_autolock::{LocalNodeEvent, Share, UnlockKey};
 use waxseal_cluster::chain_text;
 use zeroize::Zeroizing;
 
@@ -32,7 +32,7 @@ impl Daemon {
         if !is_for_takeover {
             self.check_locked(&control)?;
         }
-        let key = UnlockKey::parse(&key).map_err(|_| ClusterError::MalformedUnlockKey)?;
+        let key = UnlockKey::parse(&key).map_err(|_| malformed(&key))?;
         // The lock serializes attempts, and each failure delays the next attempt by a second.
         let failed = *self.unlock_failed.lock();
         if let Some(failed) = failed {
@@ -115,9 +115,7 @@ impl Daemon {
                     return Err(ClusterError::WrongUnlockKey);
                 }
                 let cause = chain_text(&error);
-                Err(ClusterError::Internal(format!(
-                    "swarm component could not be started: {cause}"
-                )))
+                Err(error.with_repair(format!("swarm component could not be started: {cause}")))
             }
         }
     }
@@ -133,4 +131,15 @@ impl Daemon {
             tracing::warn!(%error, "failed to save this unlock to the history; it won't be listed after a restart");
         }
     }
+}
+
+/// `docker swarm unlock` reports success as soon as its input is accepted, so it can't take a share.
+fn malformed(text: &str) -> ClusterError {
+    if Share::parse(text).is_err() {
+        return ClusterError::MalformedUnlockKey;
+    }
+    ClusterError::InvalidArgument(
+        "this is a share of the unlock key, not the key itself".to_owned(),
+    )
+    .hint("run `waxseal unlock --share`, and enter the share there")
 }

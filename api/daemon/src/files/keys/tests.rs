@@ -311,7 +311,13 @@ fn a_damaged_public_file_counts_as_lost() {
     for part in [&[][..], &whole[..whole.len() / 2], b"\xff\xfe"] {
         std::fs::write(&root, part).unwrap();
         let error = keys.trust(world.now).unwrap_err();
-        assert!(error.is_lost_public_file() && error.is_loss(), "{error}");
+        assert!(
+            matches!(
+                error.failure(),
+                StartFailure::LostFile | StartFailure::LostRoot
+            ),
+            "{error}"
+        );
     }
     std::fs::remove_file(&root).unwrap();
     assert!(keys.trust(world.now).unwrap_err().is_lost_public_file());
@@ -321,11 +327,17 @@ fn a_damaged_public_file_counts_as_lost() {
     // An intact file is not restored just because it is outside its validity period.
     std::fs::write(&root, whole).unwrap();
     let early = keys.trust(world.now - Duration::days(9)).unwrap_err();
-    assert!(!early.is_lost_public_file() && !early.is_loss(), "{early}");
+    assert!(
+        !early.is_lost_public_file() && early.failure() == StartFailure::Clock,
+        "{early}"
+    );
     // The private key can't be restored, because it is never in the log.
     std::fs::remove_file(certificates.join(KEY)).unwrap();
     let gone = world.found(dir.path(), None).err().unwrap();
-    assert!(gone.is_loss() && !gone.is_lost_public_file(), "{gone}");
+    assert!(
+        gone.failure() == StartFailure::LostKeyFile && !gone.is_lost_public_file(),
+        "{gone}"
+    );
 }
 
 #[test]

@@ -86,7 +86,10 @@ impl LocalManager {
                 return RETRY_INTERVAL;
             }
             Err(error) => {
-                self.report_unlock_problem(UnlockMethod::Peers, Some(chain_text(&error)));
+                self.report_unlock_problem(
+                    UnlockMethod::Peers,
+                    Some(crate::unlock::failed(chain_text(&error))),
+                );
                 return RETRY_INTERVAL;
             }
         }

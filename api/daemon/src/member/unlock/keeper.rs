@@ -9,6 +9,7 @@ use std::{
 
 use tokio::time::timeout;
 use waxseal_autolock::{UnlockKey, UnlockState};
+use waxseal_cluster::problem::{Cause, UnlockFailure};
 use waxseal_cluster::{
     TRUST_LEVEL,
     objects::{ConfirmUnlockKey, command::Op},
@@ -178,14 +179,11 @@ impl LocalManager {
             (_, Err(NotStored::Failed(problem))) | (Err(problem), _) => Some(problem),
             (Ok(found), _) if found.contains(held) => None,
             (Ok(_), Ok(_)) => Some(settings.outdated(method, false)),
-            (Ok(_), Err(_)) => Some(format!(
-                "{} does not unlock this manager, and the stored key won't be updated until the \
-                 manager catches up with the cluster; keep this manager running until it reaches \
-                 the leader",
+            (Ok(_), Err(_)) => Some(Cause::UnlockMethod(UnlockFailure::Behind).problem(format!( "{} does not unlock this manager, and the stored key won't be updated until the \
+                 manager catches up with the cluster",
                 settings
                     .describe(method)
-                    .map_or_else(String::new, |(from, _)| from)
-            )),
+                    .map_or_else(String::new, |(from, _)| from) ))),
         };
         self.report_unlock_problem(method, problem);
         if is_behind { Err(Behind) } else { Ok(()) }

@@ -15,7 +15,9 @@ use std::{
     time::Duration,
 };
 
+use waxseal_api::health::with_fix;
 use waxseal_autolock::{SavedKeys, UnlockKey, UnlockState};
+use waxseal_cluster::problem::Problem;
 use waxseal_cluster::{
     chain_text,
     trust::{peer_unlock, unlock_key},
@@ -26,6 +28,7 @@ use waxseal_raft_store::{Disk, OpenMode};
 use super::state::MAX_STORED_KEYS;
 use crate::{
     member::local_manager::LocalManager,
+    unlock::failed,
     unlock::{
         CommandLine, KeyLocation, UnlockMethod, UnlockSettings, cluster_key::cluster_unlock_state,
         command, running_save::RunningSave,
@@ -52,8 +55,8 @@ pub(crate) enum NotStored {
     Unconfirmed,
     /// The cluster has a newer key.
     Superseded,
-    /// The write failed with this message.
-    Failed(String),
+    /// The write failed with this problem.
+    Failed(Problem),
 }
 
 impl UnlockSettings {
@@ -157,7 +160,7 @@ impl LocalManager {
         &self,
         settings: &UnlockSettings,
         method: UnlockMethod,
-    ) -> Result<Vec<UnlockKey>, String> {
+    ) -> Result<Vec<UnlockKey>, Problem> {
         // Every write is based on a read, so this also orders the writes after the orphan's.
         let running = RunningSave::in_dir(self.context.storage.root.path());
         self.stores
@@ -194,8 +197,8 @@ impl LocalManager {
                 });
                 let written = writing
                     .await
-                    .map_err(|error| NotStored::Failed(error.to_string()))?;
-                written.map_err(|error| NotStored::Failed(chain_text(&error)))
+                    .map_err(|error| NotStored::Failed(failed(error.to_string())))?;
+                written.map_err(|error| NotStored::Failed(error.into()))
             }
             Store::Command(command) => {
                 self.stores.is_saving.store(true, Ordering::Relaxed);
@@ -203,10 +206,10 @@ impl LocalManager {
                 let saved = command::save(command, &SavedKeys::encode(keys), &running).await;
                 self.stores.is_saving.store(false, Ordering::Relaxed);
                 saved.map_err(|error| {
-                    NotStored::Failed(format!(
+                    NotStored::Failed(failed(format!(
                         "failed to store the unlock key: {}",
                         chain_text(&error)
-                    ))
+                    )))
                 })?;
                 self.sync_store(store).await?;
                 *self.stores.last_saved.lock() = owned;
@@ -230,7 +233,7 @@ impl LocalManager {
         let disk = Arc::clone(&self.context.config.disk);
         let sync = move || paths.iter().try_for_each(|path| sync_file(&*disk, path));
         let synced = tokio::task::spawn_blocking(sync).await;
-        synced.map_err(|error| NotStored::Failed(error.to_string()))?
+        synced.map_err(|error| NotStored::Failed(failed(error.to_string())))?
     }
 
     async fn confirm_current(&self, key: &UnlockKey) -> Result<(), NotStored> {
@@ -267,10 +270,10 @@ impl LocalManager {
     }
 
     /// Sets or clears a method's problem, and logs the problem if it is new.
-    pub(super) fn report_unlock_problem(&self, method: UnlockMethod, problem: Option<String>) {
+    pub(super) fn report_unlock_problem(&self, method: UnlockMethod, problem: Option<Problem>) {
         let is_news = self.context.unlock_methods.set(method, problem.clone());
         if let Some(problem) = problem.filter(|_| is_news) {
-            tracing::warn!(way = method.name(), "{problem}");
+            tracing::warn!(way = method.name(), "{}", with_fix(&problem));
         }
     }
 }
@@ -287,10 +290,10 @@ fn sync_file(disk: &dyn Disk, path: &Path) -> Result<(), NotStored> {
         .and_then(|()| target.parent().map_or(Ok(()), |dir| disk.sync_dir(dir)));
     synced.or_else(|error| match error.kind() {
         InvalidInput | PermissionDenied | ReadOnlyFilesystem => Ok(()),
-        _ => Err(NotStored::Failed(format!(
+        _ => Err(NotStored::Failed(failed(format!(
             "failed to sync {}: {error}",
             path.display()
-        ))),
+        )))),
     })
 }
 

@@ -82,7 +82,7 @@ fn a_manager_that_missed_turning_autolock_off_asks_for_the_previous_key() -> Res
             (0, "autolock was turned off, but manager m2"),
             (
                 2,
-                "autolock was turned off while this manager was offline; run",
+                "autolock was turned off while this manager was offline, so it needs",
             ),
         ] {
             eventually(hint, 2 * SOON, || {

@@ -118,7 +118,7 @@ fn is_announced(nodes: &[Node; 2], kind: &str, name: &str, end: OffsetDateTime) 
     let text =
         format!("Warning: the {kind} CA certificate \"CN={name}\" for nodes expires at {day}");
     for node in nodes {
-        prints(node, "status", &[&text, "`waxseal ca rotate"])?;
+        prints(node, "status", &[&text, "waxseal ca rotate"])?;
         prints(node, "status", &["Certificate:", &day])?;
         ensure!(metric(node, "node")? == end && metric(node, kind)? == end);
     }
@@ -134,12 +134,17 @@ fn an_intermediate_is_announced_until_it_is_replaced() -> Result<()> {
         let nodes = cluster(&issuer)?;
         is_announced(&nodes, "intermediate", "issuer", issuer.end)?;
         let doctor = Doctor::on(&nodes[0]);
-        let found = doctor.finds(Code::NodeCaExpiring, Warning, "cluster", "replace")?;
+        let found = doctor.finds(
+            Code::NodeCaExpiring,
+            Warning,
+            "cluster",
+            "waxseal ca rotate --cert FILE",
+        )?;
         let next = Ca::new("next", 400, Some(&root))?;
         nodes[0]
             .cli
             .ok_line(&format!("ca rotate {}", next.flags("--")))?;
-        found.says("`waxseal ca rotate --cert FILE")?.clears()?;
+        found.clears()?;
         nodes.iter().try_for_each(is_quiet)
     })
 }
@@ -164,7 +169,7 @@ fn a_root_is_announced_until_its_rotation_finishes() -> Result<()> {
         prints(
             &nodes[0],
             "status",
-            &["CN=root", "a rotation is replacing it"],
+            &["CN=root", "the rotation that is replacing it"],
         )?;
         nodes[1].up()?;
         for node in &nodes {
@@ -217,7 +222,7 @@ fn the_ca_for_users_is_announced_and_can_be_replaced_after_it_expires() -> Resul
             prints(
                 &manager,
                 command,
-                &["Warning:", &day, "`waxseal user rotate-ca`"],
+                &["Warning:", &day, "waxseal user rotate-ca"],
             )?;
         }
         context("shortened")?;
@@ -251,7 +256,7 @@ fn the_root_for_services_is_announced_and_can_be_extended_or_replaced() -> Resul
             prints(
                 &manager,
                 command,
-                &["Warning:", "CN=services", "`waxseal identity rotate`"],
+                &["Warning:", "CN=services", "waxseal identity rotate"],
             )?;
         }
 

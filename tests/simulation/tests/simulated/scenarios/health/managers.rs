@@ -309,3 +309,33 @@ fn damaged_raft_files_are_reported_and_rewritten_before_a_restart() -> Result<()
         Ok(())
     })
 }
+
+#[test]
+fn a_manager_that_is_cut_off_does_not_blame_the_cluster() -> Result<()> {
+    simulate(|| {
+        let group = Managers::start(3, &[])?;
+        let (alone, doctor) = (&group.nodes[2], Doctor::on(&group.nodes[2]));
+        alone.host.isolate();
+        let step = "run waxseal status on another manager";
+        let found = doctor.finds(Code::NoQuorum, Critical, "node m2", step)?;
+        let found = found.says("m2 can't reach enough of the other managers")?;
+        let found = found.says("the other managers may still work")?;
+        next_write(&group.nodes[0].engine, "works", SOON)?;
+        for command in ["doctor", "status", "secret ls", "manager ls"] {
+            let output = alone.cli.run(&command.split(' ').collect::<Vec<_>>())?;
+            let text = output.out() + &output.err();
+            let blames = [
+                "cluster has no leader",
+                "too few managers are online",
+                "no quorum",
+            ];
+            ensure!(!blames.iter().any(|it| text.contains(it)), "{text}");
+            ensure!(
+                text.contains("may still work") || text.contains("may be cut off"),
+                "{text}"
+            );
+        }
+        alone.host.reconnect();
+        found.clears()
+    })
+}

@@ -142,7 +142,8 @@ fn peer_unlock_is_judged_by_what_would_happen_now() -> Result<()> {
         let found = doctor.finds(Code::UnlockSharesInvalid, Warning, "cluster", "split")?;
         first.cli.ok_line(split)?;
         found.clears()?;
-        let step = "unlock that manager, and keep the previous key until then; if it is already";
+        let step =
+            "unlock that manager, and keep the previous key until then, because you may need it";
         let outdated = doctor.finds(Code::UnlockKeyOutdated, Warning, "node m2", step)?;
         third.up()?;
         third.reaches("locked")?;

@@ -148,7 +148,7 @@ fn the_warning_against_a_restart_stays_until_the_new_manager_has_the_data() -> R
                 status.contains(&new.remote()) && !status.contains("2 of 2"),
                 "{status}"
             );
-            ensure!(status.contains("Do not restart"), "{status}");
+            ensure!(status.contains("don't restart this manager"), "{status}");
             Ok(())
         })?;
         new.resume();
@@ -220,7 +220,7 @@ fn leadership_is_not_transferred_to_a_manager_with_a_deleted_log() -> Result<()>
         );
         for node in [leader, follower] {
             let status = node.cli.run(&["status"])?.out();
-            ensure!(status.contains("Do not restart"), "{status}");
+            ensure!(status.contains("don't restart this manager"), "{status}");
         }
         Ok(())
     })

@@ -193,7 +193,8 @@ fn canceling_a_demotion_allows_new_keys() -> Result<()> {
             "cancel the demotion",
         )?;
         group.nodes[0].cli.ok_line("node promote m1")?;
-        found.says("`waxseal node promote")?.clears()?;
+        ensure!(found.finding.fix.contains("waxseal node promote"));
+        found.clears()?;
         group.nodes[0].cli.ok_line("ca rotate -d").map(drop)
     })
 }

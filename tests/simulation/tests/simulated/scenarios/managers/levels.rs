@@ -90,7 +90,10 @@ fn managers_of_two_levels_serve_until_all_have_the_newer() -> Result<()> {
              {FEATURE_LEVEL}"
         );
         ensure!(error.contains(&words), "{error}");
-        ensure!(error.contains("start the version"), "{error}");
+        ensure!(
+            error.contains("version of Waxseal that wrote this data"),
+            "{error}"
+        );
         let asked = &group.nodes[(old + 1) % 3];
         next_write(&asked.engine, "without", FAILOVER)?;
         let late = start_at_level("late", FEATURE_LEVEL)?;

@@ -93,7 +93,7 @@ fn a_missing_log_is_damage_and_such_a_manager_does_not_vote() -> Result<()> {
         let id = node_id_of_stopped(&group.nodes[lost])?;
         let said = group.nodes[lost].cli.run(&["status"])?.out();
         for part in [
-            "Make sure that the disk is mounted",
+            "mount the disk if it isn't mounted",
             &format!("node demote {id}"),
         ] {
             ensure!(said.contains(part), "no {part:?} in {said}");
@@ -115,7 +115,7 @@ fn a_missing_log_is_damage_and_such_a_manager_does_not_vote() -> Result<()> {
         })?;
         group.nodes[precious].up()?;
         group.settled()?;
-        failed.says("Make sure that the disk is mounted")?.clears()
+        failed.says("does not contain a Raft log")?.clears()
     })
 }
 

@@ -8,6 +8,7 @@ use waxseal_tests::{eventually, node_id};
 
 use super::{are_healthy, cluster, recovers, set_role};
 use crate::scenarios::{
+    health::{Code, Critical, Doctor},
     own_ca::Ca,
     support::{SOON, back_up},
 };
@@ -318,5 +319,35 @@ fn the_same_command_finishes_a_rejoin_that_a_power_failure_interrupted() -> Resu
             ensure!(node_id(&worker.engine)? == id);
         }
         Ok(())
+    })
+}
+
+#[test]
+fn a_worker_that_rejects_a_restored_manager_is_told_to_rejoin() -> Result<()> {
+    simulate(|| {
+        let [manager, worker] = cluster(1, "")?;
+        let backup = back_up(&manager)?;
+        manager.cli.ok_line("ca rotate")?;
+        recovers(&[&manager, &worker])?;
+        manager.cli.ok_line("swarm leave --force")?;
+        let address = manager.remote();
+        (manager.cli).ok_line(&format!(
+            "backup restore --detach --advertise-addr {address} {backup}"
+        ))?;
+        let (doctor, subject) = (Doctor::on(&worker), format!("node {}", worker.name));
+        let pending = doctor.finds(Code::RejoinPending, Critical, &subject, "node rejoin")?;
+        for finding in doctor.run()?.findings {
+            let is_right = finding.fix.contains("node rejoin") && !finding.fix.contains("clock");
+            ensure!(
+                is_right && !finding.explanation.contains("waxseal"),
+                "{finding:?}"
+            );
+        }
+        let status = worker.cli.ok_line("status")?;
+        let steps = status.split("What to do next").nth(1).unwrap_or_default();
+        ensure!(steps.contains("node rejoin"), "{status}");
+        manager.cli.ok_line(&ask(&worker, &manager)?)?;
+        pending.clears()?;
+        recovers(&[&manager, &worker])
     })
 }
