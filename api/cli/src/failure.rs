@@ -3,9 +3,8 @@
 use std::io;
 
 use waxseal_api_types::{ErrorReason, UnknownValue};
-use waxseal_client::{AddressError, Error, Socket, without_rpc_prefix};
+use waxseal_client::{AddressError, Error, without_rpc_prefix};
 pub(crate) use waxseal_cluster::chain_text as chain;
-use waxseal_cluster::shell_word;
 
 /// Exit codes, as listed in `waxseal --help`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -99,125 +98,40 @@ impl From<UnknownValue> for Failure {
 impl From<Error> for Failure {
     fn from(error: Error) -> Failure {
         Failure {
-            is_transient: can_heal(&error),
+            is_transient: error.is_transient(),
             ..Failure::from_request(error)
         }
-    }
-}
-
-fn can_heal(error: &Error) -> bool {
-    match error {
-        Error::Rejected { status, reason, .. } => match reason {
-            Some(ErrorReason::NoLeader) => true,
-            Some(ErrorReason::ManagerLeftBehind) => false,
-            // As in Docker Engine, some errors during an election have the status 500.
-            _ => matches!(status.as_u16(), 408 | 429 | 500 | 502..=504),
-        },
-        Error::AfterChange(error) => can_heal(error),
-        Error::Connect(_, error) => error.kind() != io::ErrorKind::PermissionDenied,
-        Error::ConnectTls(..) => !chain(error).ends_with("BadSignature"),
-        Error::Timeout(..) | Error::Disconnected(..) | Error::StreamInterrupted(..) => true,
-        Error::PlainEngine(_)
-        | Error::TlsDisabled
-        | Error::TlsFiles(_)
-        | Error::InvalidRequest(_)
-        | Error::InvalidResponse(..) => false,
     }
 }
 
 impl Failure {
     /// Chooses the exit code and the hint for a failed request.
     fn from_request(error: Error) -> Failure {
-        let message = chain(&error);
-        let (exit, hint) = match error {
+        let exit = match error {
             Error::Rejected {
                 status,
                 message,
                 hint,
                 reason,
             } => return with_reason(failure_from_response(status, &message, hint), reason),
-            Error::Connect(socket, error) => return unreachable(&socket, &error),
-            Error::InvalidRequest(message) => return Failure::usage(message),
             Error::AfterChange(error) => {
                 let mut failure = Failure::from(*error);
                 failure.message += " (the changes made before this error took effect)";
                 return failure;
             }
-            Error::PlainEngine(_) => (
-                Exit::Refused,
-                "specify the daemon's socket with -H, or run `waxseal engine attach` to serve \
-                 both on this socket",
-            ),
-            Error::InvalidResponse(..) => (
-                Exit::Refused,
-                "make sure that the socket belongs to a Waxseal daemon or a Docker Engine; run \
-                 `waxseal version` to compare the client and server versions",
-            ),
-            Error::TlsDisabled => (
-                Exit::Usage,
-                "set DOCKER_TLS_VERIFY=1, and set DOCKER_CERT_PATH to the directory that contains \
-                 ca.pem, cert.pem, and key.pem",
-            ),
-            Error::TlsFiles(_) => (
-                Exit::Usage,
-                "set DOCKER_CERT_PATH to the directory that contains ca.pem, cert.pem, and \
-                 key.pem; if you use a Docker context, import it again",
-            ),
-            Error::ConnectTls(..) if message.ends_with("AccessDenied") => (
-                Exit::Unreachable,
-                "only an unlocked manager accepts users, so try another manager; if the cluster \
-                 was restored from a backup, ask an administrator for a new context",
-            ),
-            Error::ConnectTls(..) if message.ends_with("BadSignature") => (
-                Exit::Unreachable,
-                "the daemon's certificate comes from another CA; check the address, and if the CA \
-                 was replaced, ask an administrator for a new context or ca.pem",
-            ),
-            Error::ConnectTls(..) => (
-                Exit::Unreachable,
-                "check the address; if the daemon rejected your certificate, its log shows the \
-                 reason",
-            ),
-            Error::Timeout(..) => (
-                Exit::Unreachable,
-                "check the daemon's log, and restart the daemon if it is hung; tasks keep running",
-            ),
-            Error::Disconnected(..) => (
-                Exit::Unreachable,
-                "check the daemon's log, and run `waxseal status` to see if it is still running",
-            ),
-            Error::StreamInterrupted(..) => (
-                Exit::Unreachable,
-                "the daemon may have stopped; run `waxseal status` to check",
-            ),
+            Error::PlainEngine(_) | Error::InvalidResponse(..) => Exit::Refused,
+            Error::InvalidRequest(_) | Error::TlsDisabled | Error::TlsFiles(_) => Exit::Usage,
+            Error::Connect(..)
+            | Error::ConnectTls(..)
+            | Error::Timeout(..)
+            | Error::Disconnected(..)
+            | Error::StreamInterrupted(..) => Exit::Unreachable,
         };
-        Failure::new(exit, message).hint(hint)
+        Failure {
+            hint: error.connection_hint(),
+            ..Failure::new(exit, error.explanation())
+        }
     }
-}
-
-fn unreachable(socket: &Socket, error: &io::Error) -> Failure {
-    let start = if socket.is_default() {
-        "waxseal daemon".to_owned()
-    } else {
-        format!("waxseal daemon -H {}", shell_word(socket.to_string()))
-    };
-    let (message, hint) = match error.kind() {
-        io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused => (
-            format!("no daemon is running on {socket}"),
-            format!("start a daemon as root with `{start}`, or specify another socket with -H"),
-        ),
-        io::ErrorKind::PermissionDenied => (
-            format!("permission denied while connecting to {socket}"),
-            "run as root, or add your user to the socket's group; anyone who can open the socket \
-             has root access to the cluster"
-                .to_owned(),
-        ),
-        _ => (
-            format!("cannot connect to {socket}: {error}"),
-            format!("start a daemon with `{start}`, or specify another socket with -H"),
-        ),
-    };
-    Failure::new(Exit::Unreachable, message).hint(hint)
 }
 
 /// Returns the error for a runtime that could not be created.
@@ -416,6 +330,7 @@ const KNOWN_ERRORS: [(&str, Exit, &str, &str); 13] = [
 #[cfg(test)]
 mod tests {
     use http::StatusCode;
+    use waxseal_client::Socket;
 
     use super::*;
 

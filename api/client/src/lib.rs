@@ -1,10 +1,13 @@
 //! A client for a Waxseal daemon's API, over a unix socket or mutual TLS.
 //!
-//! It sends requests and reports failures as [`Error`] values. Printing them, and choosing an exit
-//! code, is up to the caller. The request and response types are in `waxseal_api_types`.
+//! It sends requests and reports failures as [`Error`] values, with their fixes. Printing them, and
+//! choosing an exit code, is up to the caller. The request and response types are in
+//! `waxseal_api_types`.
 
 #![deny(clippy::print_stdout, clippy::print_stderr)]
 
+mod advice;
+mod audit;
 mod client;
 mod error;
 mod reads;
