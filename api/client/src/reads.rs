@@ -84,6 +84,7 @@ reads! {
     secrets() -> Vec<docker::PayloadSummary> = "/secrets";
     secret(id) -> docker::PayloadSummary = "/secrets/{id}";
     configs() -> Vec<docker::PayloadSummary> = "/configs?omitData=true";
+    config(id) -> docker::PayloadSummary = "/configs/{id}";
 
     status() -> status::NodeStatus = "/waxseal/v1/status";
     findings() -> findings::Diagnosis = "/waxseal/v1/findings";
@@ -107,10 +108,13 @@ reads! {
     secret_keys() -> sources::SecretKeys = "/waxseal/v1/secrets/keys";
     secret_origins() -> sources::Origins = "/waxseal/v1/secrets/origins";
     secret_rollouts() -> Vec<versions::Rollout> = "/waxseal/v1/secrets/rollouts";
+    config_rollouts() -> Vec<versions::Rollout> = "/waxseal/v1/configs/rollouts";
     secret_certificates() -> Vec<versions::StoredCertificate> = "/waxseal/v1/secrets/certificates";
     config_certificates() -> Vec<versions::StoredCertificate> = "/waxseal/v1/configs/certificates";
     secret_versions(id) -> versions::Versions = "/waxseal/v1/secrets/{id}/versions";
+    config_versions(id) -> versions::Versions = "/waxseal/v1/configs/{id}/versions";
     unused_secrets() -> Vec<versions::Unused> = "/waxseal/v1/secrets/unused";
+    unused_configs() -> Vec<versions::Unused> = "/waxseal/v1/configs/unused";
     network_keys() -> networks::NetworkKeyProgress = "/waxseal/v1/networks/keys";
     takeover_status() -> takeover::TakeoverStatus = "/waxseal/v1/takeover";
 }

@@ -66,6 +66,7 @@ const ALLOWED: &str = "
     DV GET /configs
     DV GET /configs/{id}
     DV GET /waxseal/v1/secrets/rollouts
+    DV GET /waxseal/v1/configs/rollouts
     DV GET /waxseal/v1/secrets/certificates
     DV GET /waxseal/v1/configs/certificates
     DV GET /waxseal/v1/secrets/{id}/versions

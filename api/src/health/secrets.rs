@@ -202,10 +202,10 @@ impl<'a> Versioned<'a> {
     }
 }
 
-/// Only administrators see why a version was rejected, because the reason names a task that may
-/// belong to another stack.
+/// The reason for a rejection names a task, so other roles see it only if that task is theirs.
 fn reason(inputs: &Inputs, version: &VersionRecord) -> String {
-    if inputs.is_admin() {
+    let failed = version.failed_task();
+    if inputs.is_admin() || failed.is_some_and(|it| inputs.scope().owns(&it.service_name)) {
         format!(" ({})", version.problem)
     } else {
         String::new()

@@ -59,6 +59,15 @@ pub struct RootStatus {
     pub nodes: Vec<NodeProgress>,
 }
 
+impl RootStatus {
+    /// Returns true if the CA is changing, or if some nodes haven't renewed since it changed.
+    pub fn is_changing(&self) -> bool {
+        self.target_digest.is_some()
+            || !self.open_issuers.is_empty()
+            || self.nodes_done != self.nodes_total
+    }
+}
+
 /// A CA certificate that is in use, or that a rotation is about to use.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]

@@ -111,6 +111,37 @@ pub struct Versions {
     pub skipped: Vec<String>,
 }
 
+impl Versions {
+    /// Returns the current version's details.
+    pub fn current(&self) -> Option<&StoredVersion> {
+        self.versions.iter().find(|it| it.version == self.version)
+    }
+
+    /// Summarizes the rollout of the current version.
+    pub fn rollout(&self) -> Rollout {
+        let mut rollout = Rollout {
+            id: self.id.clone(),
+            name: self.name.clone(),
+            version: self.version,
+            tasks: self.tasks.len(),
+            rejected: self.current().is_some_and(StoredVersion::is_rejected),
+            ..Rollout::default()
+        };
+        for task in &self.tasks {
+            match task.progress(self.version) {
+                Progress::UpToDate => rollout.updated_tasks += 1,
+                Progress::Monitoring => {
+                    rollout.updated_tasks += 1;
+                    rollout.monitored_tasks += 1;
+                }
+                Progress::Updating => {}
+                Progress::Blocked => rollout.blocked_tasks += 1,
+            }
+        }
+        rollout
+    }
+}
+
 /// One version of a secret or config.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
@@ -133,6 +164,23 @@ pub struct StoredVersion {
     /// with.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub placeholder: bool,
+}
+
+impl StoredVersion {
+    pub fn is_rejected(&self) -> bool {
+        !self.problem.is_empty()
+    }
+
+    /// Returns the reason that the version isn't a working value, or an empty string.
+    pub fn note(&self) -> &str {
+        match self {
+            _ if self.placeholder => "placeholder",
+            _ if self.invalidated && !self.is_rejected() => {
+                "invalidated by its store or by --immediate"
+            }
+            _ => &self.problem,
+        }
+    }
 }
 
 /// The version of a secret or config that one task has.
@@ -176,6 +224,54 @@ pub struct TaskVersion {
     pub image_problem: Option<String>,
 }
 
+impl TaskVersion {
+    /// Returns how far the task is with the `current` version.
+    pub fn progress(&self, current: u64) -> Progress {
+        if self.pending {
+            Progress::Updating
+        } else if self.newer || self.version != current || !self.problem.is_empty() {
+            Progress::Blocked
+        } else if self.monitoring_secs.is_some() {
+            Progress::Monitoring
+        } else {
+            Progress::UpToDate
+        }
+    }
+
+    /// Returns the reason that the task lacks the current version, or else the state of its signal.
+    pub fn note(&self) -> &str {
+        match (self.problem.as_str(), self.pending) {
+            ("", true) => Progress::Updating.label(),
+            ("", false) => &self.signal,
+            (problem, _) => problem,
+        }
+    }
+}
+
+/// How far a task, or a whole rollout, is with the current version.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Progress {
+    /// The version won't be used until an operator acts.
+    Blocked,
+    /// The version is on its way.
+    Updating,
+    /// The version has arrived, but a failure would still count against it.
+    Monitoring,
+    UpToDate,
+}
+
+impl Progress {
+    /// Returns the words that tables show.
+    pub fn label(self) -> &'static str {
+        match self {
+            Progress::Blocked => "not updated",
+            Progress::Updating => "updating",
+            Progress::Monitoring => "monitoring",
+            Progress::UpToDate => "up to date",
+        }
+    }
+}
+
 /// Whether a task has read a version of a secret or config.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
@@ -201,7 +297,7 @@ impl ReadStatus {
     }
 }
 
-/// How many of a secret's unfinished tasks have its current version.
+/// How many of a secret's or config's unfinished tasks have its current version.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct Rollout {
@@ -209,14 +305,31 @@ pub struct Rollout {
     pub name: String,
     /// The current version.
     pub version: u64,
-    /// The number of unfinished tasks that use the secret.
+    /// The number of unfinished tasks that use the object.
     pub tasks: usize,
     /// How many of those have the current version.
     pub updated_tasks: usize,
-    /// How many of the others won't get the current version automatically.
+    /// How many of the updated tasks are still watched for a failure.
+    pub monitored_tasks: usize,
+    /// How many of the tasks that aren't updated won't get the current version automatically.
     pub blocked_tasks: usize,
     /// True if the current version was rejected because a task failed.
     pub rejected: bool,
+}
+
+impl Rollout {
+    /// Returns how far the tasks are as a whole.
+    pub fn progress(&self) -> Progress {
+        if self.blocked_tasks > 0 {
+            Progress::Blocked
+        } else if self.monitored_tasks > 0 {
+            Progress::Monitoring
+        } else if self.updated_tasks < self.tasks {
+            Progress::Updating
+        } else {
+            Progress::UpToDate
+        }
+    }
 }
 
 /// A task's secret or config whose data may be newer than the restored backup.
@@ -263,4 +376,37 @@ pub struct StoredCertificate {
     /// When the leaf expires. In a bundle of CA certificates, when the last one expires. Absent
     /// if the secret has only a placeholder, because its ACME source hasn't issued one yet.
     pub expires_at: Option<DateTime>,
+    /// True if no service or task needs the secret or config, so its expiration has no effect.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub unused: bool,
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_rollout_is_up_to_date_only_if_every_task_is() {
+        use Progress::{Blocked, Monitoring, UpToDate, Updating};
+        let tasks = [
+            (json!({"version": 1}), Blocked),
+            (json!({"version": 2, "problem": "unread"}), Blocked),
+            (json!({"version": 2, "newer": true}), Blocked),
+            (json!({"version": 2, "monitoring_secs": 0}), Monitoring),
+            (json!({"version": 1, "pending": true}), Updating),
+            (json!({"version": 2, "pending": true}), Updating),
+            (json!({"version": 2, "signal": "sent"}), UpToDate),
+        ];
+        // The list starts with the states that matter most.
+        for (index, (task, expected)) in tasks.iter().enumerate() {
+            for (other, _) in &tasks[index..] {
+                let found = json!({"version": 2, "tasks": [other, task]});
+                let found: Versions = serde_json::from_value(found).unwrap();
+                assert_eq!(found.tasks[1].progress(2), *expected, "{task}");
+                assert_eq!(found.rollout().progress(), *expected, "{task} {other}");
+            }
+        }
+    }
 }

@@ -384,9 +384,9 @@ fn show(status: &RootStatus) -> Result<(), Failure> {
         output::line(format!("New root: {}", shown(target)))?;
     } else if status.open_issuers.is_empty() {
         output::line("No rotation is in progress")?;
-        if status.nodes_done == status.nodes_total {
-            return Ok(());
-        }
+    }
+    if !status.is_changing() {
+        return Ok(());
     }
     output::line(format!("Renewed: {}", bar(status)))?;
     if status.started_at.is_some() {

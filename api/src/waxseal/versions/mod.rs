@@ -21,7 +21,7 @@ use waxseal_cluster::{
 };
 use waxseal_secrets::{Kind, RolloutPolicy};
 
-use self::tasks::{describe_skipped, name_of, restored_tasks, rollouts, task_version};
+use self::tasks::{describe_skipped, name_of, restored_tasks, task_version};
 pub(crate) use self::update::Update;
 use crate::{
     http::{
@@ -69,7 +69,14 @@ pub(crate) fn routes() -> Routes {
             Permission::ReadVersions,
             doc("Count the tasks that have the current version of each secret in use")
                 .lists::<Rollout>(),
-            list_rollouts,
+            async |api, scope| list_rollouts(Kind::Secret, api, scope).await,
+        )
+        .get(
+            "/waxseal/v1/configs/rollouts",
+            Permission::ReadVersions,
+            doc("Count the tasks that have the current version of each config in use")
+                .lists::<Rollout>(),
+            async |api, scope| list_rollouts(Kind::Config, api, scope).await,
         )
         .get(
             "/waxseal/v1/secrets/certificates",
@@ -317,11 +324,25 @@ fn delay_secs(service: &Service) -> u64 {
         )
 }
 
+/// Summarizes each visible object that has visible tasks, or whose current version was rejected.
 async fn list_rollouts(
+    kind: Kind,
     State(api): State<ApiState>,
     Visible(scope): Visible,
 ) -> Result<Response, Problem> {
-    let listed = api.read(move |state| rollouts(state, &scope));
+    let now = api.node.now();
+    let listed = api.read(move |state| {
+        let is_internal = |id| state.secret(id).is_some_and(|secret| secret.internal);
+        let objects = state.payloads(kind).filter(|object| {
+            // An object that was never updated has no history, and can't have been rejected.
+            (state.tasks_with(*object).next().is_some() || state.history(*object).is_some())
+                && scope.sees_payload(state, *object)
+                && !is_internal(object.id)
+        });
+        let found = objects.filter_map(|it| versions(state, &scope, kind, it.id.to_owned(), now));
+        let rollouts = found.map(|versions| versions.rollout());
+        Vec::from_iter(rollouts.filter(|rollout| rollout.tasks > 0 || rollout.rejected))
+    });
     Ok(respond::ok(&listed.await?)?)
 }
 
@@ -339,6 +360,7 @@ async fn list_certificates(
             is_listed.then(|| StoredCertificate {
                 id: object.id.to_owned(),
                 expires_at: lifetime.map(|lifetime| time_text(lifetime.not_after)),
+                unused: lifetime.is_some() && state.versions().lifetimes_in_use(object).is_empty(),
             })
         });
         certificates.collect::<Vec<_>>()

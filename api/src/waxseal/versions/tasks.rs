@@ -1,12 +1,10 @@
 //! Reports which secret and config versions tasks have, and why some lack the current version.
 
 use time::OffsetDateTime;
-use waxseal_api_types::versions::{ReadStatus, RestoredTask, Rollout, TaskVersion};
+use waxseal_api_types::versions::{ReadStatus, RestoredTask, TaskVersion};
 use waxseal_cluster::{
-    PayloadId, State,
-    access::Scope,
-    awaits_approval, held_version, node_name,
-    objects::{ReadState, Secret, Task},
+    PayloadId, State, awaits_approval, held_version, node_name,
+    objects::{ReadState, Task},
     plan::{
         DeliveryState, Exclusion, RolloutStatus, delivery_state, exclusion, image_check_problem,
         is_exempt, monitoring_left,
@@ -14,7 +12,6 @@ use waxseal_cluster::{
     service_name, shell_word, task_name,
     versions::{OverwriteBlocker, is_confirmed, objects_of, order_problem, report_of},
 };
-use waxseal_secrets::Kind;
 
 use crate::json::common::timestamp_text;
 
@@ -194,44 +191,6 @@ fn explain_pause(state: &State, task: &Task) -> String {
         })
     });
     rejected.take(1).collect()
-}
-
-/// Summarizes each visible secret that has visible tasks or whose current version was rejected.
-pub(super) fn rollouts(state: &State, scope: &Scope) -> Vec<Rollout> {
-    let kind = Kind::Secret;
-    let secrets = state.secrets();
-    let visible = secrets.filter(|secret| !secret.internal && scope.sees::<Secret>(state, secret));
-    let summarize = |id: &str| {
-        let object = PayloadId::new(kind, id);
-        let version = state.current_version(object);
-        let history = state.history(object);
-        let mut kept = history.into_iter().flat_map(|history| &history.versions);
-        let mut rollout = Rollout {
-            version,
-            rejected: kept.any(|kept| kept.number == version && !kept.problem.is_empty()),
-            ..Rollout::default()
-        };
-        let tasks = state.tasks_with(object);
-        for task in tasks.filter(|task| scope.sees::<Task>(state, task)) {
-            rollout.tasks += 1;
-            let delivery = delivery_state(state, task, object);
-            let is_unread = matches!(
-                delivery,
-                DeliveryState::Unread | DeliveryState::Ignored(_) | DeliveryState::Replaced
-            );
-            if held_version(task, id) == version && !is_unread {
-                rollout.updated_tasks += 1;
-            } else if !delivery.is_pending() {
-                rollout.blocked_tasks += 1;
-            }
-        }
-        (rollout.tasks > 0 || rollout.rejected).then(|| Rollout {
-            id: id.to_owned(),
-            name: name_of(state, object),
-            ..rollout
-        })
-    };
-    visible.filter_map(|secret| summarize(&secret.id)).collect()
 }
 
 /// Lists tasks whose secret or config files may be newer than the restored backup.

@@ -42,6 +42,12 @@ pub struct AuditPage {
     pub missing: u64,
 }
 
+/// Returns true if a search for denied requests can miss some when it also has this filter. A
+/// denial names a request instead of an object.
+pub fn misses_denials(filter: &str) -> bool {
+    ["secret", "config", "service", "network", "node"].contains(&filter)
+}
+
 /// A record in the audit log.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]

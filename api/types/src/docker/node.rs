@@ -1,5 +1,7 @@
 //! A node, with its description and status.
 
+use std::time::Duration;
+
 use serde_json::{Map, Value};
 
 use super::{
@@ -116,6 +118,17 @@ objects! {
         leader: bool,
         reachability: Reachability,
         addr: String,
+    }
+}
+
+impl Clock {
+    /// A smaller offset can't be measured on a node that runs Docker Engine.
+    const MIN_OFFSET: Duration = Duration::from_secs(10);
+
+    /// Returns the size of the offset, or `None` if the clock counts as synchronized.
+    pub fn offset(&self) -> Option<Duration> {
+        let offset = Duration::from_secs(self.ahead_millis.unsigned_abs() / 1000);
+        (offset >= Clock::MIN_OFFSET).then_some(offset)
     }
 }
 

@@ -8,8 +8,8 @@ use serde::{Deserialize, de::IgnoredAny};
 use serde_json::Value;
 
 use super::{
-    Labels, LocalNodeState, SecretReference, Service, ServiceMode, Task, TlsInfo, UpdateConfig,
-    Version, null_as_empty,
+    ConfigReference, Labels, LocalNodeState, SecretReference, Service, ServiceMode, Task, TlsInfo,
+    UpdateConfig, Version, null_as_empty,
 };
 use crate::{Concealed, DateTime};
 
@@ -50,6 +50,7 @@ summaries! {
         #[serde(rename = "TTY")]
         tty: bool,
         secrets: Vec<SecretReference>,
+        configs: Vec<ConfigReference>,
     }
 
     /// A secret or config, without its data.

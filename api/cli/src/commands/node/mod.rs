@@ -9,8 +9,6 @@ mod renew;
 pub(crate) mod returns;
 pub(crate) mod unsaved;
 
-use std::time::Duration;
-
 use clap::Subcommand;
 use serde_json::{Value, json};
 use waxseal_api_types::docker::{Node, NodeRole, NodeState};
@@ -29,9 +27,6 @@ use crate::{
     flags::{check_filter, filter_query, pairs},
     output::{self, Format, ListFormat, Pairs, Table, decode_response, shown},
 };
-
-/// Smaller clock offsets are shown as `ok`, because they can't be measured for a Docker Engine.
-const MAX_CLOCK_OFFSET_SECONDS: u64 = 10;
 
 /// Manage cluster nodes
 #[derive(Debug, Subcommand)]
@@ -161,12 +156,11 @@ fn clock_text(node: &Node) -> String {
     let Some(clock) = &node.clock else {
         return "unknown".to_owned();
     };
-    let seconds = clock.ahead_millis.unsigned_abs() / 1000;
-    if seconds < MAX_CLOCK_OFFSET_SECONDS {
+    let Some(offset) = clock.offset() else {
         return "ok".to_owned();
-    }
+    };
     let sign = if clock.ahead_millis < 0 { '-' } else { '+' };
-    format!("{sign}{}", rounded_duration(Duration::from_secs(seconds)))
+    format!("{sign}{}", rounded_duration(offset))
 }
 
 /// Adds the versions of Waxseal and Docker Engine to a node's JSON.

@@ -10,7 +10,8 @@ use waxseal_api_types::{
     Base64,
     sources::{SecretOutcome, SyncOutcome},
     versions::{
-        CurrentVersion, StoredVersion, TaskVersion, VersionUpdate, Versions, VersionsRequest,
+        CurrentVersion, Progress, StoredVersion, TaskVersion, VersionUpdate, Versions,
+        VersionsRequest,
     },
 };
 use waxseal_client::{Client, Error, segment};
@@ -410,15 +411,10 @@ pub(crate) async fn history(client: &Client, kind: Kind, args: ShowArgs) -> Resu
     };
     let mut table = Table::new(&["VERSION", "CREATED", "BYTES", "TASKS", "CREATED BY", "NOTE"]);
     for version in versions {
-        let note = match (current == version.version, version.problem) {
-            (true, _) if version.placeholder => "current; placeholder".to_owned(),
-            (false, _) if version.placeholder => "placeholder".to_owned(),
-            (true, problem) if problem.is_empty() => "current".to_owned(),
-            (true, problem) => format!("current; {problem}"),
-            (false, problem) if problem.is_empty() && version.invalidated => {
-                "invalidated by its store or by --immediate".to_owned()
-            }
-            (false, problem) => problem,
+        let note = match (current == version.version, version.note()) {
+            (true, "") => "current".to_owned(),
+            (true, note) => format!("current; {note}"),
+            (false, note) => note.to_owned(),
         };
         table.row([
             version.version.to_string(),
@@ -445,10 +441,12 @@ pub(crate) async fn tasks(client: &Client, kind: Kind, args: ShowArgs) -> Result
     let mut table = Table::new(&["TASK", "NODE", "VERSION", "SINCE", "READ", "NOTE"]);
     let newer = tasks.iter().filter(|task| task.newer);
     let hosts: Vec<_> = newer.map(|task| task.node.clone()).collect();
+    let current = raw["version"].as_u64().unwrap_or(0);
     for task in tasks {
-        let note = match task_note(&task) {
-            note if note.is_empty() && task.monitoring_secs.is_some() => "monitoring".to_owned(),
-            note => note,
+        let note = match (task.note(), task.progress(current)) {
+            ("", Progress::UpToDate) => String::new(),
+            ("", progress) => progress.label().to_owned(),
+            (note, _) => note.to_owned(),
         };
         let since = ago(&task.since);
         let version = shown_version(&task);
@@ -456,20 +454,12 @@ pub(crate) async fn tasks(client: &Client, kind: Kind, args: ShowArgs) -> Result
         table.row([task.name, task.node, version, since, read, note]);
     }
     table.print()?;
-    let object = (kind.noun, &*args.name, raw["version"].as_u64().unwrap_or(0));
+    let object = (kind.noun, &*args.name, current);
     restored::explain(
         &hosts.iter().map(String::as_str).collect(),
         &[object].into(),
     );
     Ok(())
-}
-
-fn task_note(task: &TaskVersion) -> String {
-    match (task.problem.as_str(), task.pending) {
-        ("", true) => "updating".to_owned(),
-        ("", false) => task.signal.clone(),
-        (problem, _) => problem.to_owned(),
-    }
 }
 
 fn shown_version(task: &TaskVersion) -> String {

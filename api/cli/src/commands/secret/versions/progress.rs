@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use waxseal_api_types::versions::{ReadStatus, TaskVersion, Versions};
 use waxseal_cluster::{counted, exact_duration};
 
-use super::{shown_version, task_note};
+use super::shown_version;
 use crate::output::{self, shown};
 
 /// Maximum number of lines for individual tasks (about one screen). After that, only task counts
@@ -65,7 +65,7 @@ impl Progress {
             if self.task_lines.len() == MAX_TASK_LINES {
                 break;
             }
-            let note = match task_note(task).as_str() {
+            let note = match task.note() {
                 "" => String::new(),
                 note => format!(" ({note})"),
             };

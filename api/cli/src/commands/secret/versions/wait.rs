@@ -14,7 +14,7 @@ use waxseal_cluster::shell_word;
 
 use super::{
     progress::{Progress, unused_version_warnings},
-    read, task_note,
+    read,
 };
 use crate::{
     commands::secret::{Kind, SECRET},
@@ -342,7 +342,7 @@ fn task_verdict(value: &str, found: &Versions, is_late: bool) -> Option<Result<(
             lacking.len(),
             found.tasks.len(),
             shown(&first.name),
-            shown(&task_note(first)),
+            shown(first.note()),
         )
     });
     let continues = format!("{NOT_ROLLED_BACK}, and the rollout continues");
