@@ -4,24 +4,41 @@
 
 // Minimum time between two fetches, so that a burst of events doesn't load the manager.
 const MIN_INTERVAL_MS = 1000;
+// The page says that it's out of date once an update is this late.
+const MAX_DELAY_MS = 10_000;
+// A fetch is abandoned after this long, because a stalled connection may never fail. The console
+// itself gives up on the daemon sooner.
+const FETCH_TIMEOUT_MS = 25_000;
 // The parts of the page that are replaced on each update.
 const LIVE_PARTS = ["main", "sections", "client"];
 
 const root = document.documentElement;
 const byId = (id) => document.getElementById(id);
-let events, timer, previousKey;
+// The form fields that the user has changed, by name.
+const drafts = new Map();
+let events, timer, previousKey, lastFocused;
 let isFetching = false;
-let isStale = false;
+let hasChanged = false;
+let hasFailed = false;
 let fetchedAt = performance.now();
+// This uses the wall clock, which keeps running while the computer sleeps.
+let updatedAt = Date.now();
 
 // This runs before the first paint, so the page doesn't flash in the other theme.
 if (localStorage.theme) root.dataset.theme = localStorage.theme;
 
-// Changes `old` to match `fresh`. Unchanged nodes stay, and so do the focus and the selection.
+// Returns what a node stands for. An update never turns a node into one with another key, so a link
+// keeps its target, and a row keeps its object.
+function keyOf(node) {
+  const ids = ["data-id", "id", "name", "rel", "href"].map((name) => node.getAttribute?.(name));
+  return `${node.nodeName} ${ids.find(Boolean) ?? node.classList?.[0]}`;
+}
+
+// Changes `old` to match `fresh`, while keeping the focus, the selection, and typed text.
 function patch(old, fresh) {
   if (old.isEqualNode(fresh)) return;
-  if (old.nodeName !== fresh.nodeName || old.nodeType !== Node.ELEMENT_NODE) {
-    old.replaceWith(fresh);
+  if (old.nodeType !== Node.ELEMENT_NODE) {
+    old.data = fresh.data;
     return;
   }
   for (const name of old.getAttributeNames()) {
@@ -30,52 +47,91 @@ function patch(old, fresh) {
   for (const { name, value } of fresh.attributes) {
     if (old.getAttribute(name) !== value) old.setAttribute(name, value);
   }
-  const [olds, freshes] = [[...old.childNodes], [...fresh.childNodes]];
-  freshes.forEach((child, index) => (olds[index] ? patch(olds[index], child) : old.append(child)));
-  olds.slice(freshes.length).forEach((child) => child.remove());
+  const unused = Map.groupBy(old.childNodes, keyOf);
+  const children = [...fresh.childNodes].map((child) => {
+    const match = unused.get(keyOf(child))?.shift();
+    if (match) patch(match, child);
+    return match ?? child;
+  });
+  for (const child of [...unused.values()].flat()) child.remove();
+  arrange(old, children);
 }
 
-function showConnection(state, text) {
+// Puts the children in order. Moving a node drops its focus and its selection, so the other nodes
+// move around it.
+function arrange(parent, children) {
+  const { anchorNode, focusNode } = getSelection();
+  const inUse = [document.activeElement, anchorNode, focusNode];
+  const isPinned = (child) => inUse.some((node) => child.contains(node));
+  const follows = (node, other) =>
+    other?.compareDocumentPosition(node) & Node.DOCUMENT_POSITION_FOLLOWING;
+  let next = parent.firstChild;
+  for (const child of children) {
+    if (child === next || (isPinned(child) && follows(child, next))) next = child.nextSibling;
+    else parent.insertBefore(child, next);
+  }
+}
+
+// Puts back what the user had entered when an error page replaced the form.
+function restoreDrafts() {
+  for (const [name, field] of drafts) {
+    if (field.isConnected) continue;
+    document.querySelector(`form [name="${name}"]`)?.replaceWith(field);
+    if (field === lastFocused) field.focus();
+  }
+}
+
+function showConnection() {
+  const seconds = Number(byId("main").dataset.refresh);
+  let [state, text] = seconds ? ["live", "Live"] : ["still", "Not live"];
+  if (hasFailed || (seconds && Date.now() - updatedAt > seconds * 1000 + MAX_DELAY_MS)) {
+    const time = new Date(updatedAt).toLocaleTimeString();
+    const fix = "Check that waxseal console, its manager, and any tunnel are running.";
+    [state, text] = ["lost", `This page is out of date. It was last updated at ${time}. ${fix}`];
+  }
   root.dataset.connection = state;
   if (byId("connection").textContent !== text) byId("connection").textContent = text;
 }
 
 // Schedules the next fetch, and listens for events. A hidden tab does neither, because a browser
-// opens only a few connections to one server.
+// opens only a few connections to one server. After a failure, the event stream may have stalled
+// too, so it is opened again when a fetch succeeds.
 function schedule() {
   const { refresh: seconds, events: hasEvents } = byId("main").dataset;
   const isLive = seconds !== "0" && !document.hidden;
   clearTimeout(timer);
-  if (!isLive || hasEvents === undefined) {
+  if (!isLive || hasFailed || hasEvents === undefined) {
     events?.close();
     events = undefined;
   } else if (!events) {
     events = new EventSource("events");
-    events.onmessage = markStale;
+    events.onmessage = markChanged;
   }
   if (!isLive || isFetching) return;
-  const interval = isStale ? MIN_INTERVAL_MS : seconds * 1000;
+  const interval = hasChanged ? MIN_INTERVAL_MS : seconds * 1000;
   timer = setTimeout(refresh, fetchedAt + interval - performance.now());
 }
 
-function markStale() {
-  isStale = true;
+function markChanged() {
+  hasChanged = true;
   schedule();
 }
 
 async function refresh() {
-  [isFetching, isStale] = [true, false];
+  [isFetching, hasChanged] = [true, false];
   try {
-    const response = await fetch(location.href);
+    const response = await fetch(location.href, { signal: AbortSignal.timeout(FETCH_TIMEOUT_MS) });
     const page = new DOMParser().parseFromString(await response.text(), "text/html");
     if (!page.getElementById("main")) throw new Error("the console has restarted");
     document.title = page.title;
     for (const id of LIVE_PARTS) patch(byId(id), page.getElementById(id));
-    showConnection("live", "Live");
+    restoreDrafts();
+    [hasFailed, updatedAt] = [false, Date.now()];
   } catch {
-    showConnection("lost", "Disconnected. This page is out of date. Run waxseal console again.");
+    hasFailed = true;
   }
   [isFetching, fetchedAt] = [false, performance.now()];
+  showConnection();
   schedule();
 }
 
@@ -117,9 +173,11 @@ addEventListener("keydown", (event) => {
   if (event.key !== "Shift") previousKey = event.key;
 });
 
-addEventListener("visibilitychange", markStale);
+addEventListener("input", ({ target }) => drafts.set(target.name, target));
+addEventListener("focusin", ({ target }) => (lastFocused = target));
+addEventListener("visibilitychange", markChanged);
 addEventListener("DOMContentLoaded", () => {
-  const isLive = byId("main").dataset.refresh !== "0";
-  showConnection(isLive ? "live" : "still", isLive ? "Live" : "Not live");
+  showConnection();
+  setInterval(showConnection, 1000);
   schedule();
 });

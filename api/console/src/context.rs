@@ -11,6 +11,7 @@ use waxseal_client::{Client, Error};
 use crate::{
     Options,
     docker::{Labels, Task},
+    pages,
 };
 
 /// One request for a page.
@@ -52,10 +53,20 @@ impl<'a> Context<'a> {
         self.is_admin() || roles.contains(&self.client.role)
     }
 
+    /// Returns true if there is a page at this path, and the client's role can open it.
+    pub(crate) fn can_open(&self, path: &str) -> bool {
+        pages::roles(path).is_some_and(|roles| self.has_role(roles))
+    }
+
     /// Returns the findings about the object with this ID, worst first.
-    pub(crate) fn findings(&self, id: &str) -> impl Iterator<Item = &Finding> {
+    pub(crate) fn findings(&self, id: &str) -> Vec<&Finding> {
+        self.findings_where(|finding| !id.is_empty() && finding.subject.id == id)
+    }
+
+    /// Returns the findings that pass a test, worst first.
+    pub(crate) fn findings_where(&self, test: impl Fn(&Finding) -> bool) -> Vec<&Finding> {
         let all = self.diagnosis.findings.iter();
-        all.filter(move |finding| finding.subject.id == id)
+        all.filter(|finding| test(finding)).collect()
     }
 
     /// Returns the findings that aren't notices, worst first.
@@ -131,7 +142,7 @@ impl<'a> Context<'a> {
     }
 }
 
-pub(crate) fn is_not_found(error: &Error) -> bool {
+fn is_not_found(error: &Error) -> bool {
     matches!(error, Error::Rejected { status, .. } if *status == StatusCode::NOT_FOUND)
 }
 

@@ -10,7 +10,7 @@ use crate::{
 };
 
 /// Each icon's name and path, on a grid of 20 by 20.
-const ICONS: [(&str, &str); 15] = [
+const ICONS: [(&str, &str); 16] = [
     (
         "overview",
         "M3 3h6v8H3zM12 3h5v4h-5zM12 10h5v7h-5zM3 14h6v3H3z",
@@ -24,6 +24,7 @@ const ICONS: [(&str, &str); 15] = [
         "secrets",
         "M6.5 10a3.5 3.5 0 1 0 0 7a3.5 3.5 0 0 0 0-7M9 11l8-8M14 6l2.5 2.5",
     ),
+    ("configs", "M4.5 2.5h7l4 4v11h-11zM11.5 2.5v4h4M7.5 13.5h5"),
     (
         "services",
         "M10 2.5l7.5 4l-7.5 4l-7.5-4zM2.5 10l7.5 4l7.5-4M2.5 13.5l7.5 4l7.5-4",
@@ -121,10 +122,10 @@ pub(crate) fn document(cx: &Context, path: &str, page: &Page) -> String {
                 (sidebar(cx, path))
                 main #main tabindex="-1" data-refresh=(page.refresh.seconds())
                     data-events[has_events] {
-                    // It stays when it's empty, so that an update doesn't move the focus.
+                    // It stays when it's empty, so that a screen reader announces a new alarm.
                     div #alarm role="status" { (attention::alarm(cx, path)) }
                     div.heading {
-                        @if let Some(parent) = parent {
+                        @if let Some(parent) = parent.filter(|it| cx.can_open(it.path)) {
                             a.back href=(parent.path) { (parent.title) }
                         }
                         h1 { (title) }
@@ -146,14 +147,16 @@ fn sidebar(cx: &Context, path: &str) -> Markup {
             nav #sections aria-label="Sections" {
                 @for (index, section) in SECTIONS.iter().enumerate() {
                     @let name = section.title.to_lowercase();
-                    a href={ "./" (section.path) } data-key=(index + 1)
-                        aria-current=[section.contains(path).then_some("page")] {
-                        (icon(&name))
-                        (section.title)
-                        @if !client.role.as_str().is_empty() && !cx.has_role(section.roles) {
+                    // While the role is unknown, every page explains why.
+                    @if client.role.as_str().is_empty() || cx.can_open(section.path) {
+                        a href={ "./" (section.path) } data-key=(index + 1)
+                            aria-current=[section.contains(path).then_some("page")] {
+                            (icon(&name)) (section.title) (attention::tally(cx, section))
+                        }
+                    } @else {
+                        span {
+                            (icon(&name)) (section.title)
                             span.restricted role="img" aria-label="restricted" { (icon("lock")) }
-                        } @else {
-                            (attention::tally(cx, section))
                         }
                     }
                 }
@@ -171,7 +174,7 @@ fn sidebar(cx: &Context, path: &str) -> Markup {
                     (icon("theme"))
                 }
                 p.keys {
-                    span { kbd { "g" } " then " kbd { "1" } " to " kbd { "6" } " opens a page" }
+                    span { kbd { "g" } " then " kbd { "1" } " to " kbd { (SECTIONS.len()) } " opens a page" }
                     span { kbd { "/" } " searches" }
                 }
             }

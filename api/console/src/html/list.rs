@@ -1,6 +1,6 @@
 //! Tables, and the search, tabs, and paging around them.
 
-use maud::{Markup, html};
+use maud::{Markup, Render, html};
 
 use super::{empty, icon, number};
 use crate::context::Context;
@@ -8,17 +8,18 @@ use crate::context::Context;
 /// Number of rows on a page.
 pub(crate) const PAGE_ROWS: usize = 50;
 
-/// Returns a table. On a narrow screen, each row becomes a block and each cell shows its heading.
+/// Returns a table. Each row has the ID of its object, and its cells. On a narrow screen, each row
+/// becomes a block and each cell shows its heading.
 pub(crate) fn table<const N: usize>(
     headings: [&str; N],
-    rows: impl IntoIterator<Item = [Markup; N]>,
+    rows: impl IntoIterator<Item = (impl Render, [Markup; N])>,
 ) -> Markup {
     html! {
         table {
             thead { tr { @for heading in headings { th scope="col" { (heading) } } } }
             tbody {
-                @for row in rows {
-                    tr {
+                @for (id, row) in rows {
+                    tr data-id=(id) {
                         @for (heading, cell) in headings.iter().zip(row) {
                             td data-label=(heading) { @if !cell.0.is_empty() { div { (cell) } } }
                         }

@@ -1,4 +1,7 @@
 //! The building blocks of pages. Templates escape every value, so nothing here outputs raw text.
+//!
+//! An element that others like it can push aside has a `data-id`. An update matches elements by
+//! that ID, so the focus and the selection stay with the same object.
 
 pub(crate) mod dates;
 pub(crate) mod layout;
@@ -51,8 +54,13 @@ impl Tone {
 
     /// Returns a heading with an explanation, which usually ends with a command.
     pub(crate) fn notice(self, title: impl Render, body: impl Render) -> Markup {
+        self.notice_about(&title.render().0, title, body)
+    }
+
+    /// Like [`Tone::notice`], for one of several notices that can have the same title.
+    pub(crate) fn notice_about(self, id: &str, title: impl Render, body: impl Render) -> Markup {
         html! {
-            div.notice.(self.name()) {
+            div.notice.(self.name()) data-id=(id) {
                 (icon(self.name()))
                 div { p.notice-title { (title) } div.notice-body { (body) } }
             }
@@ -66,7 +74,7 @@ pub(crate) fn icon(name: &str) -> Markup {
 }
 
 pub(crate) fn card(title: &str, body: impl Render) -> Markup {
-    html! { section.card { h2 { (title) } (body) } }
+    html! { section.card data-id=(title) { h2 { (title) } (body) } }
 }
 
 /// Returns the red banner that shows that something is broken.
@@ -84,7 +92,7 @@ pub(crate) fn facts(pairs: &[(&str, Markup)]) -> Markup {
     html! {
         dl.facts {
             @for (name, value) in pairs.iter().filter(|(_, value)| !value.0.is_empty()) {
-                div { dt { (name) } dd { (value) } }
+                div data-id=(name) { dt { (name) } dd { (value) } }
             }
         }
     }
@@ -100,10 +108,16 @@ pub(crate) fn labels(labels: &Labels) -> Markup {
     }
 }
 
-/// Returns a link to an object's page.
-pub(crate) fn link(page: &str, id: &str, name: &str) -> Markup {
-    let name = if name.is_empty() { id } else { name };
-    html! { a href={ (page) "?id=" (segment(id)) } { (clip(name, MAX_NAME_CHARS)) } }
+/// Returns a link to an object's page, or only its name if the client can't open that page.
+pub(crate) fn link(cx: &Context, page: &str, id: &str, name: &str) -> Markup {
+    let name = clip(if name.is_empty() { id } else { name }, MAX_NAME_CHARS);
+    html! {
+        @if !id.is_empty() && cx.can_open(page) {
+            a href={ (page) "?id=" (segment(id)) } { (name) }
+        } @else {
+            (name)
+        }
+    }
 }
 
 /// Returns a line of secondary text, or nothing if the text is empty.
@@ -134,7 +148,7 @@ pub(crate) fn command(cx: &Context, words: &[&str]) -> Markup {
 /// Returns a command line with a copy button. The line must already be quoted.
 pub(crate) fn shell(line: &str) -> Markup {
     html! {
-        div.command {
+        div.command data-id=(line) {
             // A line can wrap between words, but not at the hyphens in a flag.
             code {
                 @for (index, word) in line.split(' ').enumerate() {
@@ -228,12 +242,18 @@ pub(crate) fn number(count: usize) -> String {
 
 #[cfg(test)]
 mod tests {
+    use waxseal_api_types::users::Role;
+
     use super::*;
 
     #[test]
     fn untrusted_text_stays_text() {
+        let options = crate::context::test_options();
+        let mut cx = Context::new(&options, "");
+        cx.client.role = Role::Discovery;
+        assert_eq!(link(&cx, "secret", "id", "<b>").0, "&lt;b&gt;");
         assert_eq!(
-            link("node", "a\"&b", "<b>\u{202e}\u{1b}").0,
+            link(&cx, "node", "a\"&b", "<b>\u{202e}\u{1b}").0,
             "<a href=\"node?id=a%22%26b\">&lt;b&gt;\u{fffd}\u{fffd}</a>"
         );
         assert_eq!(sentence("é `<i>`").0, "<p>é <code>&lt;i&gt;</code>.</p>");

@@ -15,6 +15,7 @@ const MAX_TICKS: i64 = 5;
 
 /// One certificate holder.
 pub(crate) struct Row {
+    pub(crate) id: String,
     pub(crate) name: Markup,
     /// The expiration in words, for readers who can't see the chart.
     pub(crate) summary: Markup,
@@ -125,7 +126,7 @@ pub(crate) fn timeline(rows: &[Row], now: OffsetDateTime, renews: bool) -> Marku
             }
             ul {
                 @for row in rows {
-                    li.lane {
+                    li.lane data-id=(row.id) {
                         div.who { (row.name) }
                         svg.track aria-hidden="true" { (track(row)) }
                         div.when { (row.summary) }
@@ -159,6 +160,7 @@ mod tests {
         ] {
             let (from, to) = (now + Duration::hours(from), now + Duration::hours(to));
             let row = Row {
+                id: String::new(),
                 name: html! {},
                 summary: html! {},
                 lifetime: Some((from, to)),

@@ -5,16 +5,21 @@
 //! commands for other hosts.
 
 use maud::{Markup, html};
-use waxseal_api_types::findings::{Finding, Severity};
+use waxseal_api_types::{
+    WarningCode,
+    findings::{Finding, Severity, Subject},
+};
 
-use super::{SECTIONS, Section};
+use super::Section;
 use crate::{
     context::Context,
-    html::{Tone, banner, command, counted, link, number, sentence, text},
+    html::{Tone, banner, command, counted, icon, link, note, number, sentence, text},
 };
 
 /// Maximum number of findings shown with the same code.
 const MAX_ALIKE: usize = 5;
+/// Maximum number of findings shown in a table cell.
+const MAX_FLAGS: usize = 3;
 
 /// Returns a banner if there are critical findings. `path` is the current page.
 pub(crate) fn alarm(cx: &Context, path: &str) -> Markup {
@@ -37,9 +42,7 @@ pub(crate) fn alarm(cx: &Context, path: &str) -> Markup {
 
 /// Returns the number of problems in a section, in the tone of the worst. The overview has all.
 pub(crate) fn tally(cx: &Context, section: &Section) -> Markup {
-    let mut problems = cx
-        .problems()
-        .filter(|finding| section.path.is_empty() || section.contains(&finding.subject.kind));
+    let mut problems = cx.problems().filter(|it| belongs_to(it, section.path));
     let Some(worst) = problems.next() else {
         return html! {};
     };
@@ -47,6 +50,73 @@ pub(crate) fn tally(cx: &Context, section: &Section) -> Markup {
     html! {
         span.tally.(tone(worst).name()) role="img" aria-label=(counted(count, "problem")) {
             (number(count))
+        }
+    }
+}
+
+/// Returns true if the section at this path shows what the finding is about.
+pub(super) fn belongs_to(finding: &Finding, path: &str) -> bool {
+    use WarningCode::{
+        ApiCertificateExpiring, AuditLogIncomplete, AuditLogShort, ExternalCaFailing,
+        IdentitiesExpiring, IdentitiesNeedUnlock, IdentitiesNotYetValid, IdentityRootValidity,
+        IdentityRotationWaiting, NodeCaCompromised, NodeCaExpiring, NodeCaRejected,
+        NodeCertificateExpiring, NodeRevoked, NodesAwaitApproval, RenewalFailed,
+        RootRotationWaiting, UserCaExpiring,
+    };
+    matches!(
+        (path, finding.subject.kind.as_str(), finding.code),
+        ("", ..)
+            | ("nodes", "node", _)
+            | ("secrets", "secret" | "source", _)
+            | ("configs", "config", _)
+            | ("services", "service", _)
+            | ("audit", _, AuditLogIncomplete | AuditLogShort)
+            | ("certificates", "user" | "join-token", _)
+            | (
+                "certificates",
+                _,
+                ApiCertificateExpiring
+                    | ExternalCaFailing
+                    | IdentitiesExpiring
+                    | IdentitiesNeedUnlock
+                    | IdentitiesNotYetValid
+                    | IdentityRootValidity
+                    | IdentityRotationWaiting
+                    | NodeCaCompromised
+                    | NodeCaExpiring
+                    | NodeCaRejected
+                    | NodeCertificateExpiring
+                    | NodeRevoked
+                    | NodesAwaitApproval
+                    | RenewalFailed
+                    | RootRotationWaiting
+                    | UserCaExpiring
+            )
+    )
+}
+
+/// Returns a badge for an object's state. If the object has a problem, the daemon's severity
+/// replaces the state's own tone, so the badge is never green.
+pub(super) fn badge((own, state): (Tone, &str), problem: Option<&Finding>) -> Markup {
+    match (own, problem) {
+        (_, None) => own.badge(state),
+        (Tone::Good, Some(_)) => Tone::Quiet.badge(state),
+        (_, Some(problem)) => tone(problem).badge(state),
+    }
+}
+
+/// Returns the titles of an object's findings for a table cell. `explains` adds the explanations.
+pub(super) fn flags(findings: &[&Finding], explains: bool) -> Markup {
+    html! {
+        @for finding in findings.iter().take(MAX_FLAGS) {
+            div data-id=(finding.code.name()) {
+                @let tone = tone(finding).name();
+                p.flag.(tone) { (icon(tone)) span { (text(&finding.title)) } }
+                @if explains { div.note { (sentence(&finding.explanation)) } }
+            }
+        }
+        @if findings.len() > MAX_FLAGS {
+            (note(&format!("And {} more", number(findings.len() - MAX_FLAGS))))
         }
     }
 }
@@ -61,7 +131,9 @@ pub(super) fn notices<'a>(
     html! {
         @for alike in findings.chunk_by(|a, b| (a.code, a.severity) == (b.code, b.severity)) {
             @for finding in alike.iter().take(MAX_ALIKE) {
-                (tone(finding).notice(title(finding, names), body(cx, finding)))
+                @let Subject { id, name, .. } = &finding.subject;
+                @let id = format!("{} {id} {name}", finding.code.name());
+                (tone(finding).notice_about(&id, title(cx, finding, names), body(cx, finding)))
             }
             @if alike.len() > MAX_ALIKE {
                 @let title = format!("{} more like this", number(alike.len() - MAX_ALIKE));
@@ -80,20 +152,16 @@ pub(super) fn tone(finding: &Finding) -> Tone {
     }
 }
 
-fn title(finding: &Finding, names: bool) -> Markup {
-    let subject = &finding.subject;
-    let has_page = |section: &Section| section.children.contains(&subject.kind.as_str());
+fn title(cx: &Context, finding: &Finding, names: bool) -> Markup {
+    let Subject { kind, id, name } = &finding.subject;
     html! {
-        (finding.title)
-        @if names && !subject.id.is_empty() && SECTIONS.iter().any(has_page) {
-            ": " (link(&subject.kind, &subject.id, &subject.name))
-        } @else if names && !subject.name.is_empty() {
-            ": " (text(&subject.name))
-        }
+        (text(&finding.title))
+        @if names && !(id.is_empty() && name.is_empty()) { ": " (link(cx, kind, id, name)) }
     }
 }
 
-fn body(cx: &Context, finding: &Finding) -> Markup {
+/// Returns a finding's explanation and its fix.
+pub(super) fn body(cx: &Context, finding: &Finding) -> Markup {
     let words: Vec<&str> = finding.command.iter().map(String::as_str).collect();
     let is_only_command = finding.fix == format!("run waxseal {}", words.join(" "));
     html! {
@@ -108,7 +176,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::context::test_options;
+    use crate::{context::test_options, pages::SECTIONS};
 
     #[test]
     fn only_the_command_field_becomes_a_command() {
@@ -146,7 +214,7 @@ mod tests {
         ];
         let page = notices(&cx, &cx.diagnosis.findings, true).0;
         assert_eq!(page.matches("notice-title").count(), 4);
-        let [overview, nodes, _, secrets, services, _] =
+        let [overview, nodes, _, secrets, _, services, _] =
             SECTIONS.map(|section| tally(&cx, &section).0);
         for (shown, tone, label) in [
             (overview, "bad", "3 problems"),

@@ -1,18 +1,20 @@
 //! The audit log, with the filters that the API supports.
 
+use http::StatusCode;
 use maud::{Markup, html};
 use serde_json::Value;
 use time::{Duration, format_description::well_known::Rfc3339};
-use waxseal_api_types::audit::AuditRecord;
+use waxseal_api_types::audit::{AuditPage, AuditRecord, misses_denials};
 use waxseal_client::{Error, segment};
 
+use super::attention::{belongs_to, notices};
 use crate::{
     context::Context,
     html::{
         Tone, capitalized, clip, counted, dates, empty,
         layout::{Page, Refresh},
         list::{PAGE_ROWS, table},
-        note, text,
+        note, sentence, text,
     },
 };
 
@@ -41,20 +43,60 @@ const ACTORS: [(&str, &str); 6] = [
     ("node_id", "node "),
 ];
 
-pub(super) async fn page(cx: &Context<'_>) -> Result<Page, Error> {
-    let found = cx.api.audit_records().query(&query(cx)).await?;
-    let older = found
-        .before
-        .map(|seq| cx.link_with(&[("before", &seq.to_string())]));
+/// Returns the form with the results, or with the reason that the daemon rejected the search.
+pub(super) async fn page(cx: &Context<'_>) -> Result<(StatusCode, Page), Error> {
+    let (status, results) = match search(cx).await {
+        Ok(found) => (
+            StatusCode::OK,
+            html! { (warnings(cx, &found)) (results(cx, found)) },
+        ),
+        Err(Error::Rejected {
+            status: status @ StatusCode::BAD_REQUEST,
+            message,
+            ..
+        }) => (
+            status,
+            Tone::Bad.notice("This search isn't valid", sentence(&message)),
+        ),
+        Err(error) => return Err(error),
+    };
+    let findings = cx.findings_where(|finding| belongs_to(finding, "audit"));
+    let page = Page {
+        title: "Audit".to_owned(),
+        summary: html! { "Changes, denied requests, and sensitive reads, newest first." },
+        body: html! { (notices(cx, findings, true)) (form(cx)) (results) },
+        refresh: Refresh::Sometimes,
+    };
+    Ok((status, page))
+}
+
+async fn search(cx: &Context<'_>) -> Result<AuditPage, Error> {
+    let mut request = cx.api.audit_records().query(&query(cx));
+    if field(cx) == "node" && !cx.param("q").is_empty() {
+        let ids = cx.api.removed_node_ids(cx.param("q")).await?;
+        request = request.query(&format!("node_ids={}", segment(&ids)));
+    }
+    request.await
+}
+
+/// Explains each reason that the results may be incomplete.
+fn warnings(cx: &Context, found: &AuditPage) -> Markup {
     let missing = usize::try_from(found.missing).unwrap_or(usize::MAX);
-    let is_first = cx.param("before").is_empty();
-    let body = html! {
-        (form(cx))
+    let is_filtered = !cx.param("q").is_empty();
+    html! {
         @if hides_automatic(cx) {
             p.muted {
                 "This list shows what users did. "
                 a href=(cx.link_with(&[("show", "all")])) { "Include Waxseal's own records" } "."
             }
+        }
+        @if cx.param("denied") == "true" && is_filtered && misses_denials(field(cx)) {
+            (Tone::Warn.notice("This search can miss denials", html! {
+                p {
+                    "A denial names a request instead of an object. "
+                    a href=(cx.link_with(&[("q", ""), ("before", "")])) { "Show all denials" } "."
+                }
+            }))
         }
         @if missing > 0 {
             (Tone::Warn.notice("Some records weren't searched", html! {
@@ -64,14 +106,26 @@ pub(super) async fn page(cx: &Context<'_>) -> Result<Page, Error> {
                 }
             }))
         }
+        @if found.before.is_some() && found.records.len() < PAGE_ROWS {
+            (Tone::Warn.notice("Older records may match too", html! {
+                p { "The log is large, so it's searched in parts. Select Older to continue." }
+            }))
+        }
+    }
+}
+
+fn results(cx: &Context, found: AuditPage) -> Markup {
+    let older = found
+        .before
+        .map(|seq| cx.link_with(&[("before", &seq.to_string())]));
+    let is_first = cx.param("before").is_empty();
+    html! {
         div.card {
             @if !found.records.is_empty() {
-                @let rows = found.records.into_iter().map(|record| row(cx, record));
+                @let rows = found.records.into_iter().map(|it| (it.seq, row(cx, it)));
                 (table(["Action", "Object", "Actor", "Time"], rows))
-            } @else if older.is_some() {
-                (empty("search", "No matches in this part of the log", html! {
-                    p { "The log is large, so it's searched in parts. Select Older to continue." }
-                }))
+            } @else if older.is_some() || !is_first || found.missing > 0 {
+                (empty("search", "No matches in this part of the log", ""))
             } @else {
                 (empty("search", "No records match", html! {
                     p { "Names and IDs must match exactly." }
@@ -86,13 +140,7 @@ pub(super) async fn page(cx: &Context<'_>) -> Result<Page, Error> {
                 }
             }
         }
-    };
-    Ok(Page {
-        title: "Audit".to_owned(),
-        summary: html! { "Changes, denied requests, and sensitive reads, newest first." },
-        body,
-        refresh: Refresh::Sometimes,
-    })
+    }
 }
 
 fn field<'a>(cx: &'a Context) -> &'a str {

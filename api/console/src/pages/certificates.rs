@@ -2,7 +2,7 @@
 
 use maud::{Markup, html};
 use waxseal_api_types::{
-    DateTime, WarningCode,
+    DateTime, Warning,
     ca::{NodeProgress, RootStatus, RotationState},
     certificates::NodeCertificate,
     identity::{IdentityStatus, KeyState},
@@ -11,6 +11,7 @@ use waxseal_api_types::{
 };
 use waxseal_client::Error;
 
+use super::attention::{belongs_to, notices};
 use crate::{
     context::Context,
     docker::Labels,
@@ -37,12 +38,9 @@ pub(super) async fn page(cx: &Context<'_>) -> Result<Page, Error> {
         cx.read_as_admin(cx.api.users()),
         cx.read_as_admin(cx.api.join_tokens()),
     )?;
+    let findings = cx.findings_where(|finding| belongs_to(finding, "certificates"));
     let needs_attention = |node: &NodeCertificate| {
-        use WarningCode::{NodeCertificateExpiring, NodeRevoked, RenewalFailed};
-        let mut codes = cx.findings(&node.node_id).map(|finding| finding.code);
-        !problem(node).is_empty()
-            || codes
-                .any(|code| matches!(code, NodeCertificateExpiring | NodeRevoked | RenewalFailed))
+        !problem(node).is_empty() || findings.iter().any(|it| it.subject.id == node.node_id)
     };
     let troubled = nodes.iter().filter(|node| needs_attention(node)).count();
     let tabs = [
@@ -59,8 +57,13 @@ pub(super) async fn page(cx: &Context<'_>) -> Result<Page, Error> {
     let (shown, pager) = paged_by(cx, "page", ROWS, &nodes);
     let chart = node_timeline(cx, shown).await?;
     let body = html! {
-        @if root.rotating { (card("Root rotation in progress", rotation(cx, &root))) }
-        (problems(cx, &root, &identity))
+        (notices(cx, findings.iter().copied(), true))
+        (warnings(cx, &root, &identity))
+        @if root.rotating {
+            (card("Root rotation in progress", rotation(cx, &root)))
+        } @else if root.is_changing() {
+            (card("Nodes that must renew", rotation(cx, &root)))
+        }
         (card("Node certificates", html! {
             (toolbar(cx, &tabs, "Search names and serials"))
             @if shown.is_empty() { (no_match(cx, "nodes")) } @else { (chart) (pager) }
@@ -70,6 +73,7 @@ pub(super) async fn page(cx: &Context<'_>) -> Result<Page, Error> {
                 (node_chain(cx, &root)) (service_chain(cx, &identity)) (user_chain(&users))
             }
         }))
+        (card("CA certificates", authorities(cx, &root)))
         (user_timeline(cx, &users))
         (card("Join tokens", join_tokens(cx, tokens)))
     };
@@ -77,7 +81,7 @@ pub(super) async fn page(cx: &Context<'_>) -> Result<Page, Error> {
         title: "Certificates".to_owned(),
         summary: html! { "Nodes, services, and users each have their own root." },
         body,
-        refresh: Refresh::often_if(root.rotating || identity.rotation.is_some()),
+        refresh: Refresh::often_if(root.is_changing() || identity.rotation.is_some()),
     })
 }
 
@@ -121,13 +125,15 @@ pub(super) async fn node_timeline(
         let start = current.and_then(|record| time(record.not_before.as_ref()));
         let issued = own().filter(|record| record.not_after.is_some());
         Row {
-            name: link("node", &node.node_id, &node.hostname),
+            id: node.node_id.clone(),
+            name: link(cx, "node", &node.node_id, &node.hostname),
             summary: html! {
                 @if is_revoked {
                     (Tone::Bad.badge("revoked"))
                 } @else {
                     (expires(cx, &node.not_after))
                 }
+                @if !problem(node).is_empty() { " " (Tone::Bad.badge("can't renew")) }
             },
             lifetime: start
                 .zip(dates::parse(&node.not_after))
@@ -161,6 +167,7 @@ fn user_timeline(cx: &Context, users: &[User]) -> Markup {
     let rows = shown.iter().map(|(user, newest)| {
         let issued = user.certificates.iter().rev().take(MAX_RENEWALS);
         Row {
+            id: user.id.clone(),
             name: html! { (text(&user.name)) " " span.muted { (user.role) } },
             summary: expires(cx, &newest.expires_at),
             lifetime: dates::parse(&newest.issued_at).zip(dates::parse(&newest.expires_at)),
@@ -185,23 +192,15 @@ fn rotation(cx: &Context, root: &RootStatus) -> Markup {
         .filter(|progress| progress.progress != RotationState::Done)
         .collect();
     waiting.sort_by_key(|node| (tone(node), &node.hostname));
-    let is_held_up = waiting.iter().any(|node| tone(node) != Tone::Busy);
     let (shown, pager) = paged_by(cx, "waiting", ROWS, &waiting);
     let rows = shown.iter().map(|node| {
-        let state = match &node.progress {
-            RotationState::Asked => "requested",
-            RotationState::Silent => "not responding",
-            RotationState::Away => "offline",
-            other => other.as_str(),
-        };
-        [
-            link("node", &node.id, &node.hostname),
-            tone(node).badge(state),
+        let cells = [
+            link(cx, "node", &node.id, &node.hostname),
+            tone(node).badge(node.progress.as_str()),
             sentence(&node.reason),
-        ]
+        ];
+        (&node.id, cells)
     });
-    // The notice below replaces the advice. Older daemons send only the full text.
-    let waits_for = root.wait_cause.as_deref().or(root.waits_for.as_deref());
     let when = |at: &Option<DateTime>| dates::relative(cx, at.as_deref().unwrap_or_default());
     html! {
         div.meter {
@@ -214,7 +213,7 @@ fn rotation(cx: &Context, root: &RootStatus) -> Markup {
         }
         (facts(&[
             ("Started", when(&root.started_at)),
-            ("Waiting for", text(waits_for.unwrap_or_default())),
+            ("Waiting for", sentence(root.waits_for.as_deref().unwrap_or_default())),
             ("Estimated completion", when(&root.estimated_end)),
             ("Deadline", html! {
                 @if root.deadline.is_some() {
@@ -224,23 +223,22 @@ fn rotation(cx: &Context, root: &RootStatus) -> Markup {
                     "None"
                 }
             }),
+            ("Pace", html! { @if let Some(pace) = root.pace { (pace) " at a time" } }),
+            ("Previous key", html! { @if root.compromised { (Tone::Bad.badge("compromised")) } }),
         ]))
         @if !shown.is_empty() { (table(["Node", "Progress", "Reason"], rows)) (pager) }
-        @if is_held_up && root.deadline.is_none() {
-            (Tone::Warn.notice("These nodes are holding up the rotation", html! {
-                p { "Bring them online, or set a deadline. Nodes that miss it are quarantined." }
-                (command(cx, &["ca", "rotate", "--running", "--deadline", "1h"]))
-            }))
-        }
     }
 }
 
-fn problems(cx: &Context, root: &RootStatus, identity: &IdentityStatus) -> Markup {
+/// Shows what `ca status` and `identity status` report in addition to the findings.
+fn warnings(cx: &Context, root: &RootStatus, identity: &IdentityStatus) -> Markup {
+    let is_new = |it: &&Warning| cx.findings_where(|found| found.code == it.code).is_empty();
     html! {
-        @if let Some(trouble) = &root.signer_trouble {
-            (Tone::Bad.notice("The external CA isn't signing certificates", html! {
-                (sentence(&trouble.error)) (command(cx, &["ca", "status"]))
-            }))
+        @for warning in &root.warnings {
+            (Tone::Warn.notice("The CA for nodes has a risk", sentence(warning)))
+        }
+        @for warning in identity.warnings.iter().filter(is_new) {
+            (Tone::Warn.notice("Service identities need attention", sentence(&warning.message)))
         }
         @if let Some(step) = &identity.rotation {
             (Tone::Busy.notice("The root for services is being rotated", html! {
@@ -254,6 +252,20 @@ fn problems(cx: &Context, root: &RootStatus, identity: &IdentityStatus) -> Marku
             }))
         }
     }
+}
+
+fn authorities(cx: &Context, root: &RootStatus) -> Markup {
+    let rows = root.certificates.iter().map(|ca| {
+        let warning = sentence(ca.warning.as_deref().unwrap_or_default());
+        let cells = [
+            text(&ca.subject),
+            text(&capitalized(&ca.signs_for)),
+            text(&capitalized(&ca.kind)),
+            html! { (dates::expiration(cx, &ca.expires_at)) div.note { (warning) } },
+        ];
+        (&ca.subject, cells)
+    });
+    table(["Subject", "Signs for", "Kind", "Expires"], rows)
 }
 
 /// Returns one level in a chain of trust.
@@ -278,12 +290,19 @@ fn node_chain(cx: &Context, root: &RootStatus) -> Markup {
                         (digest(target)) br; (Tone::Busy.badge("rotating"))
                     }))
                 } @else if root.signer != "root" {
-                    (level(&capitalized(&root.signer), text("Signs node certificates")))
+                    (level(&capitalized(&root.signer), match root.signer_trouble {
+                        Some(_) => Tone::Bad.badge("not signing"),
+                        None => text("Signs node certificates"),
+                    }))
                 }
                 @for issuer in root.open_issuers.iter().take(ROWS) {
                     (level("Previous issuer", html! {
                         (digest(&issuer.digest)) br;
                         "Still used by " (counted(issuer.kept_open_by.len(), "node"))
+                        @if let Some(at) = &issuer.closes_at {
+                            br; "Trust ends " (dates::relative(cx, at))
+                        }
+                        @if issuer.compromised { br; (Tone::Bad.badge("compromised")) }
                     }))
                 }
                 (level(&counted(root.nodes_total, "node"), text("Renewed automatically")))
@@ -364,7 +383,7 @@ fn join_tokens(cx: &Context, mut tokens: Vec<JoinToken>) -> Markup {
             other => Tone::Quiet.badge(other.as_str()),
         };
         let networks = token.cidrs.join(", ");
-        [
+        let cells = [
             html! { code { (token.id) } (note(&format!("Created by {}", token.created_by))) },
             text(&capitalized(token.role.as_str())),
             status,
@@ -375,7 +394,8 @@ fn join_tokens(cx: &Context, mut tokens: Vec<JoinToken>) -> Markup {
                 &networks
             }),
             dates::relative(cx, &token.expires_at),
-        ]
+        ];
+        (&token.id, cells)
     });
     html! { (table(["ID", "Role", "Status", "Used", "Networks", "Expires"], rows)) (pager) }
 }

@@ -40,8 +40,18 @@ pub(crate) struct Line {
 pub(super) async fn page(cx: &Context<'_>) -> Result<Page, Error> {
     let service = services::find(cx).await?;
     let (name, ids) = (service.spec.name.as_str(), [service.id.as_str()]);
-    let ((bytes, is_complete), tasks) =
-        tokio::try_join!(read(cx, &service.id), cx.tasks("service", &ids))?;
+    let tasks = cx.tasks("service", &ids).await?;
+    let (bytes, is_complete) = match read(cx, &service.id).await {
+        Err(Error::Rejected {
+            message,
+            reason: None,
+            ..
+        }) => {
+            let body = Tone::Bad.notice("The logs can't be read", sentence(&message));
+            return Ok(services::frame(cx, &service, "logs", body, Refresh::Never));
+        }
+        result => result?,
+    };
     let (mut lines, error) = parse(&bytes, service.spec.task_template.container_spec.tty);
     lines.sort_by_key(|line| line.time);
     let mut size = 0;
@@ -87,7 +97,7 @@ pub(super) async fn page(cx: &Context<'_>) -> Result<Page, Error> {
             div.intro { (command(cx, &["service", "logs", "--follow", name])) }
         }
     };
-    Ok(services::frame(&service, "logs", body, Refresh::Never))
+    Ok(services::frame(cx, &service, "logs", body, Refresh::Never))
 }
 
 /// Returns the log stream's bytes, and whether they are complete.

@@ -3,10 +3,11 @@
 pub(crate) mod attention;
 mod audit;
 mod certificates;
+mod expirations;
 pub(crate) mod logs;
 mod nodes;
 mod overview;
-mod secrets;
+mod payloads;
 mod services;
 mod states;
 
@@ -14,12 +15,13 @@ use std::time::Duration;
 
 use http::StatusCode;
 use tokio::time::timeout;
-use waxseal_api_types::users::{ClientRole, Role};
+use waxseal_api_types::users::Role;
 use waxseal_client::Error;
 
+use self::payloads::Kind;
 use crate::{
     Options,
-    context::{Context, is_not_found},
+    context::Context,
     html::layout::{Page, document},
 };
 
@@ -37,7 +39,7 @@ pub(crate) struct Section {
     /// The paths of the pages below it. An object's page is named after its kind.
     pub(crate) children: &'static [&'static str],
     /// The roles other than `admin` that can open it.
-    pub(crate) roles: &'static [Role],
+    roles: &'static [Role],
 }
 
 impl Section {
@@ -60,11 +62,12 @@ const fn section(
     }
 }
 
-pub(crate) const SECTIONS: [Section; 6] = [
+pub(crate) const SECTIONS: [Section; 7] = [
     section("Overview", "", &[], CLUSTER_READERS),
     section("Nodes", "nodes", &["node"], CLUSTER_READERS),
     section("Certificates", "certificates", &[], &[]),
     section("Secrets", "secrets", &["secret"], STACK_READERS),
+    section("Configs", "configs", &["config"], STACK_READERS),
     section(
         "Services",
         "services",
@@ -74,57 +77,66 @@ pub(crate) const SECTIONS: [Section; 6] = [
     section("Audit", "audit", &[], &[Role::Auditor]),
 ];
 
+/// Returns the roles other than `admin` that can open a page, or `None` if there is no such page.
+pub(crate) fn roles(path: &str) -> Option<&'static [Role]> {
+    let section = SECTIONS.iter().find(|section| section.contains(path))?;
+    Some(match path {
+        "logs" => STACK_READERS,
+        _ => section.roles,
+    })
+}
+
 /// Returns the status and the document for a path below the session's prefix.
-pub(crate) async fn render(options: &Options, path: &str, query: &str) -> (StatusCode, String) {
+pub(crate) async fn render(options: &Options, mut path: &str, query: &str) -> (StatusCode, String) {
     let mut cx = Context::new(options, query);
-    let (status, page) = match timeout(PAGE_TIMEOUT, load(&mut cx, path)).await {
+    let loading = async {
+        cx.client = cx.api.whoami().await?;
+        // Every sign-in link leads to the empty path.
+        if path.is_empty() && cx.client.role == Role::Auditor {
+            path = "audit";
+        }
+        load(&mut cx, path).await
+    };
+    let (status, page) = match timeout(PAGE_TIMEOUT, loading).await {
         Ok(Ok(loaded)) => loaded,
         Ok(Err(error)) => states::failed(&cx, &error),
         Err(_) => states::timed_out(&cx),
     };
+    if status == StatusCode::SERVICE_UNAVAILABLE {
+        // The page has its own banner, and the findings that still matter.
+        cx.diagnosis.findings.clear();
+    }
     (status, document(&cx, path, &page))
 }
 
 async fn load(cx: &mut Context<'_>, path: &str) -> Result<(StatusCode, Page), Error> {
-    cx.client = match cx.api.whoami().await {
-        // An older daemon lacks the route, and only administrators can find that out.
-        Err(error) if is_not_found(&error) => ClientRole {
-            role: Role::Admin,
-            ..ClientRole::default()
-        },
-        result => result?,
-    };
-    let Some(section) = SECTIONS.iter().find(|section| section.contains(path)) else {
+    let Some(roles) = roles(path) else {
         return Ok(states::not_found("the console has no page at this address"));
-    };
-    let roles = if path == "logs" {
-        STACK_READERS
-    } else {
-        section.roles
     };
     if !cx.has_role(roles) {
         return Ok(states::forbidden(cx, roles));
     }
-    // This route responds immediately without a leader, while other reads would wait.
-    let managers = cx.read_as_admin(cx.api.managers()).await;
-    let managers = managers.unwrap_or_default();
-    if cx.is_admin() && managers.leader.is_none() {
-        return states::unavailable(cx, &managers).await;
+    // This route works without a leader, while other reads would wait for one.
+    cx.diagnosis = cx.read_for(STACK_READERS, cx.api.findings()).await?;
+    if let Some(response) = states::unavailable(cx).await? {
+        return Ok(response);
     }
-    if section.children.contains(&path) && !is_name(cx.param("id")) {
+    let shows_object = SECTIONS.iter().any(|it| it.children.contains(&path));
+    if shows_object && !is_name(cx.param("id")) {
         return Ok(states::not_found("the address doesn't name an object"));
     }
-    cx.diagnosis = cx.read_for(STACK_READERS, cx.api.findings()).await?;
     let page = match path {
         "nodes" => nodes::list(cx).await,
         "node" => nodes::detail(cx).await,
         "certificates" => certificates::page(cx).await,
-        "secrets" => secrets::list(cx).await,
-        "secret" => secrets::detail(cx).await,
+        "secrets" => payloads::list::page(cx, Kind::Secret).await,
+        "secret" => payloads::detail::page(cx, Kind::Secret).await,
+        "configs" => payloads::list::page(cx, Kind::Config).await,
+        "config" => payloads::detail::page(cx, Kind::Config).await,
         "services" => services::list(cx).await,
         "service" => services::detail(cx).await,
         "logs" => logs::page(cx).await,
-        "audit" => audit::page(cx).await,
+        "audit" => return audit::page(cx).await,
         _ => overview::page(cx).await,
     };
     Ok((StatusCode::OK, page?))

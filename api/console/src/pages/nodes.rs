@@ -3,15 +3,15 @@
 use std::collections::HashMap;
 
 use maud::{Markup, html};
-use time::Duration;
 use waxseal_api_types::{
     certificates::NodeCertificate,
     docker::{Availability, NodeRole, NodeState, TaskState},
 };
 use waxseal_client::Error;
+use waxseal_text::rounded_duration;
 
 use super::{
-    attention::{notices, tone},
+    attention::{badge, flags, notices},
     certificates, services,
 };
 use crate::{
@@ -25,9 +25,6 @@ use crate::{
         note, number, sentence, text,
     },
 };
-
-/// Smallest clock offset that can be measured on a node that runs Docker Engine.
-const MIN_CLOCK_OFFSET: Duration = Duration::seconds(10);
 
 pub(super) async fn list(cx: &Context<'_>) -> Result<Page, Error> {
     let (mut nodes, certificates) =
@@ -58,10 +55,10 @@ pub(super) async fn list(cx: &Context<'_>) -> Result<Page, Error> {
     tasks.retain(|task| task.status.state == TaskState::Running);
     let rows = shown.iter().map(|node| {
         let [waxseal, engine] = versions(node);
-        [
-            html! { (link("node", &node.id, node.name())) (note(&node.status.addr)) },
+        let cells = [
+            html! { (link(cx, "node", &node.id, node.name())) (note(&node.status.addr)) },
             role(node),
-            status(cx, node),
+            html! { (status(cx, node)) (flags(&cx.findings(&node.id), false)) },
             text(&number(
                 tasks.iter().filter(|task| task.node_id == node.id).count(),
             )),
@@ -71,7 +68,8 @@ pub(super) async fn list(cx: &Context<'_>) -> Result<Page, Error> {
             certificates
                 .get(&node.id)
                 .map_or_else(restricted, |cert| certificate(cx, cert)),
-        ]
+        ];
+        (&node.id, cells)
     });
     let headings = [
         "Node",
@@ -182,36 +180,28 @@ pub(super) fn role(node: &Node) -> Markup {
 }
 
 pub(super) fn status(cx: &Context, node: &Node) -> Markup {
-    match (&node.status.state, &node.spec.availability) {
-        (NodeState::Ready, _) if !node.is_up() => Tone::Bad.badge("unreachable"),
-        (NodeState::Ready, _) if let Some(problem) = cx.problem(&node.id) => {
-            tone(problem).badge("needs attention")
-        }
-        (NodeState::Ready, Availability::Drain) => Tone::Quiet.badge("drained"),
-        (NodeState::Ready, Availability::Pause) => Tone::Quiet.badge("paused"),
-        (NodeState::Ready, _) => Tone::Good.badge("ready"),
-        (NodeState::Down, _) => Tone::Bad.badge("down"),
-        (state, _) => Tone::Warn.badge(state.as_str()),
-    }
-}
-
-/// Returns how far the node's clock is ahead, unless the offset is negligible or unknown.
-fn clock_offset(node: &Node) -> Option<Duration> {
-    let offset = Duration::milliseconds(node.clock.as_ref()?.ahead_millis);
-    (offset.abs() >= MIN_CLOCK_OFFSET).then_some(offset)
+    let state = match (&node.status.state, &node.spec.availability) {
+        (NodeState::Ready, _) if !node.is_up() => (Tone::Bad, "unreachable"),
+        (NodeState::Ready, Availability::Drain) => (Tone::Quiet, "drained"),
+        (NodeState::Ready, Availability::Pause) => (Tone::Quiet, "paused"),
+        (NodeState::Ready, _) => (Tone::Good, "ready"),
+        (NodeState::Down, _) => (Tone::Bad, "down"),
+        (state, _) => (Tone::Warn, state.as_str()),
+    };
+    badge(state, cx.problem(&node.id))
 }
 
 fn clock(cx: &Context, node: &Node) -> Markup {
-    match clock_offset(node) {
-        Some(offset) => {
-            let direction = if offset.is_positive() {
-                "ahead"
-            } else {
+    match &node.clock {
+        Some(clock) if let Some(offset) = clock.offset() => {
+            let direction = if clock.ahead_millis < 0 {
                 "behind"
+            } else {
+                "ahead"
             };
-            text(&format!("{} {direction}", dates::span(offset)))
+            text(&format!("{} {direction}", rounded_duration(offset)))
         }
-        None if node.clock.is_some() => text("In sync"),
+        Some(_) => text("In sync"),
         None if cx.is_admin() => note("Unknown"),
         None => restricted(),
     }

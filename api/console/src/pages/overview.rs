@@ -3,20 +3,15 @@
 use maud::{Markup, Render, html};
 use waxseal_api_types::{
     WarningCode,
-    ca::RootStatus,
-    docker::{PayloadSummary, Reachability},
+    docker::Reachability,
     findings::{Coverage, Severity},
-    identity::{IdentityStatus, KeyState},
     status::{GroupStatus, NodeStatus},
-    users::User,
-    versions::StoredCertificate,
 };
-use waxseal_client::{Error, Read};
+use waxseal_client::Error;
 
 use super::{
-    attention::{notices, tone},
-    certificates::newest_certificate,
-    nodes,
+    attention::{flags, notices, tone},
+    expirations, nodes,
 };
 use crate::{
     context::Context,
@@ -26,48 +21,28 @@ use crate::{
         layout::{Page, Refresh},
         link,
         list::table,
-        note, number, sentence, text,
+        number, sentence, text,
     },
 };
-
-/// Maximum number of expirations shown.
-const MAX_EXPIRATIONS: usize = 5;
 
 /// Everything that the overview shows. The parts that the role can't read are empty.
 struct Cluster {
     nodes: Vec<Node>,
     services: usize,
     status: NodeStatus,
-    root: RootStatus,
-    identity: IdentityStatus,
-    users: Vec<User>,
-    /// The expiration and name of the secrets whose certificates expire first.
-    secrets: Vec<(String, String)>,
-    /// The same for configs.
-    configs: Vec<(String, String)>,
 }
 
 impl Cluster {
     async fn read(cx: &Context<'_>) -> Result<Cluster, Error> {
-        let (nodes, services, status, root, identity, users, secrets, configs) = tokio::try_join!(
+        let (nodes, services, status) = tokio::try_join!(
             cx.api.nodes(),
             cx.api.services(),
             cx.read_as_admin(cx.api.status()),
-            cx.read_as_admin(cx.api.root_status()),
-            cx.read_as_admin(cx.api.identity_status()),
-            cx.read_as_admin(cx.api.users()),
-            first_to_expire(cx, cx.api.secret_certificates(), cx.api.secrets()),
-            first_to_expire(cx, cx.api.config_certificates(), cx.api.configs()),
         )?;
         Ok(Cluster {
             nodes,
             services: services.len(),
             status,
-            root,
-            identity,
-            users,
-            secrets,
-            configs,
         })
     }
 
@@ -86,30 +61,8 @@ impl Cluster {
     }
 }
 
-/// Returns the expiration and name of the secrets or configs whose certificates expire first.
-async fn first_to_expire(
-    cx: &Context<'_>,
-    certificates: Read<'_, Vec<StoredCertificate>>,
-    objects: Read<'_, Vec<PayloadSummary>>,
-) -> Result<Vec<(String, String)>, Error> {
-    let all = cx.read_as_admin(certificates).await?.into_iter();
-    let mut first = Vec::from_iter(all.filter_map(|it| Some((it.expires_at?.0, it.id))));
-    first.sort_by_cached_key(|(end, _)| dates::parse(end));
-    first.truncate(MAX_EXPIRATIONS);
-    if first.is_empty() {
-        return Ok(first);
-    }
-    let ids = Vec::from_iter(first.iter().map(|(_, id)| id.as_str()));
-    let objects = objects.filters(&[("id", &ids)]).await?;
-    let named = objects.into_iter().filter_map(|object| {
-        let (end, _) = first.iter().find(|(_, id)| *id == object.id)?;
-        Some((end.clone(), object.spec.name))
-    });
-    Ok(named.collect())
-}
-
 pub(super) async fn page(cx: &Context<'_>) -> Result<Page, Error> {
-    let cluster = Cluster::read(cx).await?;
+    let (cluster, expirations) = tokio::try_join!(Cluster::read(cx), expirations::list(cx))?;
     let findings = &cx.diagnosis.findings;
     let is_busy = findings.iter().any(|finding| finding.in_progress);
     let body = html! {
@@ -133,7 +86,7 @@ pub(super) async fn page(cx: &Context<'_>) -> Result<Page, Error> {
             div {
                 @if cx.is_admin() {
                     (card("After a reboot", reboot(cx, &cluster)))
-                    (card("Next expirations", expirations(cx, &cluster)))
+                    (card("Next expirations", expirations))
                 } @else {
                     (card("Locks, backups, and certificates", Tone::Quiet.notice(
                         "Only administrators can see these",
@@ -157,7 +110,7 @@ pub(super) async fn page(cx: &Context<'_>) -> Result<Page, Error> {
 
 fn tile(title: &str, value: impl Render, tone: Tone, detail: &str) -> Markup {
     html! {
-        section.tile.(tone.name()) {
+        section.tile.(tone.name()) data-id=(title) {
             h2 { (title) }
             p.value { (value) }
             p.detail { (icon(tone.name())) span { (detail) } }
@@ -264,13 +217,13 @@ fn managers(cx: &Context, cluster: &Cluster) -> Markup {
     managers.sort_by_key(|node| node.name());
     let rows = managers.into_iter().map(|node| {
         let address = node.manager_status.as_ref().map_or("", |it| &it.addr);
-        let name = link("node", &node.id, node.name());
-        [
-            name,
+        let cells = [
+            link(cx, "node", &node.id, node.name()),
             nodes::role(node),
-            nodes::status(cx, node),
+            html! { (nodes::status(cx, node)) (flags(&cx.findings(&node.id), false)) },
             text(address),
-        ]
+        ];
+        (&node.id, cells)
     });
     table(["Name", "Role", "Status", "Address"], rows)
 }
@@ -336,45 +289,6 @@ fn reboot(cx: &Context, cluster: &Cluster) -> Markup {
                 }
                 (sentence(&method.protection))
             }
-        }
-    }
-}
-
-/// Lists the certificates that expire first, except the short-lived ones of nodes and tasks.
-fn expirations(cx: &Context, cluster: &Cluster) -> Markup {
-    let users = cluster
-        .users
-        .iter()
-        .filter_map(|user| Some((&*newest_certificate(user)?.expires_at, &*user.name, "User")));
-    let mut all: Vec<(&str, &str, &str)> = users.collect();
-    let roots = cluster.identity.roots.iter();
-    let roots = roots.filter(|root| root.state == KeyState::Signing);
-    all.extend(roots.map(|root| (&*root.not_after, "Root for services", "CA")));
-    let root = cluster.root.root_expires_at.as_deref();
-    all.extend(root.map(|end| (end, "Root for nodes", "CA")));
-    all.extend(cluster.root.certificates.iter().filter_map(|ca| {
-        let name = match (&*ca.signs_for, &*ca.kind) {
-            ("nodes", "intermediate") => "Intermediate for nodes",
-            ("users", _) => "CA for users",
-            _ => return None,
-        };
-        Some((&*ca.expires_at, name, "CA"))
-    }));
-    for (objects, kind) in [
-        (&cluster.secrets, "Certificate in a secret"),
-        (&cluster.configs, "Certificate in a config"),
-    ] {
-        all.extend(objects.iter().map(|(end, name)| (&**end, &**name, kind)));
-    }
-    all.retain(|(end, ..)| dates::parse(end).is_some());
-    all.sort_by_cached_key(|(end, ..)| dates::parse(end));
-    html! {
-        @for (end, name, kind) in all.iter().take(MAX_EXPIRATIONS) {
-            div.entry { div { (text(name)) (note(kind)) } div { (dates::expiration(cx, end)) } }
-        }
-        p.more.muted {
-            a href="certificates" { "Node and service certificates" }
-            " renew automatically, and so do certificates from an ACME source."
         }
     }
 }

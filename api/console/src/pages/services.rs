@@ -4,15 +4,19 @@ use std::cmp::Reverse;
 
 use maud::{Markup, html};
 use waxseal_api_types::{
-    docker::{NodeState, ServiceSummary, TaskState, UpdateState},
+    docker::{NodeState, TaskState, UpdateState},
     identity::{IdentityState, TaskIdentity},
 };
-use waxseal_client::{Error, Read, segment};
+use waxseal_client::{Error, segment};
 
-use super::{STACK_READERS, attention::notices};
+use super::{
+    STACK_READERS,
+    attention::{badge, flags, notices},
+    payloads::Kind,
+};
 use crate::{
     context::Context,
-    docker::{Node, Service, Task, stack},
+    docker::{Node, Service, Task, counts, desired_tasks, stack, update_state},
     html::{
         Tone, card, clip, command, counted, dates, digest, empty, facts, labels,
         layout::{Page, Refresh},
@@ -25,23 +29,9 @@ use crate::{
 const IDENTITY_LABEL: &str = "waxseal.identity";
 /// Number of rows in each of a service's two tables.
 const ROWS: usize = 25;
-
-/// Returns all services with their task counts.
-pub(super) async fn all(cx: &Context<'_>) -> Result<Vec<Service>, Error> {
-    read(cx, cx.api.services()).await
-}
-
-async fn read(
-    cx: &Context<'_>,
-    request: Read<'_, Vec<ServiceSummary>>,
-) -> Result<Vec<Service>, Error> {
-    let services = request.query("status=true").await?;
-    let services = services.into_iter().map(|summary| Service {
-        needs_attention: cx.problem(&summary.id).is_some(),
-        summary,
-    });
-    Ok(services.collect())
-}
+/// Maximum number of secrets, and of configs, shown for a service.
+const MAX_REFERENCES: usize = 100;
+const WITH_COUNTS: &str = "status=true";
 
 fn has_identity(service: &Service) -> bool {
     service
@@ -52,33 +42,33 @@ fn has_identity(service: &Service) -> bool {
 }
 
 pub(super) async fn list(cx: &Context<'_>) -> Result<Page, Error> {
-    let mut services = all(cx).await?;
-    let troubled = services.iter().filter(|it| it.needs_attention).count();
+    let mut services = cx.api.services().query(WITH_COUNTS).await?;
+    let needs_attention = |service: &Service| cx.problem(&service.id).is_some();
+    let troubled = services.iter().filter(|it| needs_attention(it)).count();
     let total = services.len();
     let tabs = [
         ("", "All", total),
         ("attention", "Needs attention", troubled),
     ];
-    let running = size(services.iter().map(|it| it.counts().running_tasks).sum());
+    let running = size(services.iter().map(|it| counts(it).running_tasks).sum());
     services.retain(|it| {
         cx.matches(&[&it.spec.name, &it.id, image(it)], &it.spec.labels)
-            && (cx.param("show") != "attention" || it.needs_attention)
+            && (cx.param("show") != "attention" || needs_attention(it))
     });
     services.sort_by_cached_key(|it| {
         let stack = stack(&it.spec.labels);
         (stack.is_empty(), stack.to_owned(), it.spec.name.clone())
     });
     let (shown, pager) = paged(cx, &services);
-    let short = shown.iter().filter(|service| service.needs_attention);
-    let short: Vec<&str> = short.map(|service| &*service.id).collect();
-    let tasks = cx.tasks("service", &short).await?;
     let row = |service: &Service| {
-        [
-            html! { (link("service", &service.id, &service.spec.name)) (note(image(service))) },
+        let name = link(cx, "service", &service.id, &service.spec.name);
+        let cells = [
+            html! { (name) (note(image(service))) },
             replicas(service),
             text(if has_identity(service) { "Yes" } else { "No" }),
-            html! { (status(service)) (note(last_error(service, &tasks))) },
-        ]
+            html! { (status(cx, service)) (flags(&cx.findings(&service.id), true)) },
+        ];
+        (service.id.clone(), cells)
     };
     let stacks = shown.chunk_by(|one, other| stack(&one.spec.labels) == stack(&other.spec.labels));
     let headings = ["Service", "Replicas", "Identity", "Status"];
@@ -89,7 +79,7 @@ pub(super) async fn list(cx: &Context<'_>) -> Result<Page, Error> {
                 "" => "Not in a stack".to_owned(),
                 name => format!("Stack {}", clip(name, 100)),
             };
-            div.aligned {
+            div.aligned data-id=(title) {
                 (card(&title, table(headings, members.iter().map(row))))
             }
         }
@@ -111,26 +101,31 @@ pub(super) async fn list(cx: &Context<'_>) -> Result<Page, Error> {
         title: "Services".to_owned(),
         summary: html! { (counted(total, "service")) " with " (counted(running, "running task")) },
         body,
-        refresh: Refresh::often_if(!short.is_empty() || shown.iter().any(Service::is_updating)),
+        refresh: Refresh::often_if(shown.iter().any(|it| is_changing(cx, it))),
     })
 }
 
 /// Returns the service that the `id` parameter names, with its task counts.
 pub(super) async fn find(cx: &Context<'_>) -> Result<Service, Error> {
-    let summary = cx.api.service(cx.param("id")).await?;
-    let request = cx.api.services().filters(&[("id", &[&summary.id])]);
-    Ok(read(cx, request).await?.pop().unwrap_or(Service {
-        summary,
-        needs_attention: false,
-    }))
+    let service = cx.api.service(cx.param("id")).await?;
+    let request = cx.api.services().filters(&[("id", &[&service.id])]);
+    Ok(request.query(WITH_COUNTS).await?.pop().unwrap_or(service))
 }
 
 /// Wraps one of a service's two tabs in a page.
-pub(super) fn frame(service: &Service, path: &str, body: Markup, refresh: Refresh) -> Page {
+pub(super) fn frame(
+    cx: &Context,
+    service: &Service,
+    path: &str,
+    body: Markup,
+    refresh: Refresh,
+) -> Page {
+    let tabs = [("service", "Tasks"), ("logs", "Logs")].into_iter();
     let body = html! {
+        (notices(cx, cx.findings(&service.id), false))
         div.toolbar {
             div.tabs {
-                @for (target, title) in [("service", "Tasks"), ("logs", "Logs")] {
+                @for (target, title) in tabs.filter(|(target, _)| cx.can_open(target)) {
                     a href={ (target) "?id=" (segment(&service.id)) }
                         aria-current=[(target == path).then_some("true")] { (title) }
                 }
@@ -156,39 +151,69 @@ pub(super) async fn detail(cx: &Context<'_>) -> Result<Page, Error> {
             .await
     };
     let ids = [service.id.as_str()];
-    let (mut tasks, nodes, identities) =
-        tokio::try_join!(cx.tasks("service", &ids), cx.api.nodes(), identities)?;
-    let secrets = &service.spec.task_template.container_spec.secrets;
+    let container = &service.spec.task_template.container_spec;
+    let secrets = (container.secrets.iter()).map(|it| (&*it.secret_id, &*it.secret_name));
+    let configs = (container.configs.iter()).map(|it| (&*it.config_id, &*it.config_name));
+    let (mut tasks, nodes, identities, secrets, configs) = tokio::try_join!(
+        cx.tasks("service", &ids),
+        cx.api.nodes(),
+        identities,
+        references(cx, Kind::Secret, secrets.take(MAX_REFERENCES).collect()),
+        references(cx, Kind::Config, configs.take(MAX_REFERENCES).collect()),
+    )?;
     let details = facts(&[
-        ("Status", status(&service)),
+        ("Status", status(cx, &service)),
         ("Replicas", replicas(&service)),
         ("Image", text(image(&service))),
         ("Stack", text(stack(&service.spec.labels))),
         ("Updated", dates::relative(cx, &service.updated_at)),
-        (
-            "Secrets",
-            html! {
-                @for it in secrets.iter().take(100) {
-                    div { (link("secret", &it.secret_id, &it.secret_name)) }
-                }
-            },
-        ),
+        ("Secrets", secrets),
+        ("Configs", configs),
         ("Labels", labels(&service.spec.labels)),
     ]);
     let body = html! {
-        (notices(cx, cx.findings(&service.id), false))
         (card("Details", details))
         (card("Tasks", html! {
             @if tasks.is_empty() {
                 (empty("services", "This service has no tasks", ""))
             } @else {
-                (task_table(cx, &mut tasks, std::slice::from_ref(&service.summary), &nodes))
+                (task_table(cx, &mut tasks, std::slice::from_ref(&service), &nodes))
             }
         }))
         @if !identities.is_empty() { (card("Identities", identity_table(cx, &identities))) }
     };
-    let is_busy = service.needs_attention || service.is_updating();
-    Ok(frame(&service, "service", body, Refresh::often_if(is_busy)))
+    let refresh = Refresh::often_if(is_changing(cx, &service));
+    Ok(frame(cx, &service, "service", body, refresh))
+}
+
+/// Lists secrets or configs, given their IDs and names. A service can use one from outside the
+/// client's stacks, so only the visible ones become links.
+async fn references(
+    cx: &Context<'_>,
+    kind: Kind,
+    references: Vec<(&str, &str)>,
+) -> Result<Markup, Error> {
+    if references.is_empty() {
+        return Ok(html! {});
+    }
+    let ids = Vec::from_iter(references.iter().map(|(id, _)| *id));
+    let request = kind.objects(cx.api).filters(&[("id", &ids)]);
+    let visible = cx.read_for(STACK_READERS, request).await?;
+    Ok(html! {
+        @for (id, name) in references {
+            div data-id=(id) {
+                @if visible.iter().any(|object| object.id == id) {
+                    (link(cx, kind.noun(), id, name)) (flags(&cx.findings(id), false))
+                } @else {
+                    (text(name))
+                }
+            }
+        }
+    })
+}
+
+fn is_changing(cx: &Context, service: &Service) -> bool {
+    state(service).0 == Tone::Busy || !cx.findings(&service.id).is_empty()
 }
 
 /// Returns the image without its digest.
@@ -202,9 +227,9 @@ fn size(count: u64) -> usize {
 }
 
 fn replicas(service: &Service) -> Markup {
-    let status = service.counts();
+    let status = counts(service);
     html! {
-        (number(size(status.running_tasks))) " of " (number(size(service.desired_tasks())))
+        (number(size(status.running_tasks))) " of " (number(size(desired_tasks(service))))
         @if service.spec.mode.is_job() {
             (note(&format!("Job, {} completed", number(size(status.completed_tasks)))))
         } @else if status.running_tasks > status.desired_tasks {
@@ -215,40 +240,29 @@ fn replicas(service: &Service) -> Markup {
     }
 }
 
-fn status(service: &Service) -> Markup {
-    let status = service.counts();
-    match service.update_state() {
-        Some(state) if state.is_paused() && status.running_tasks < service.desired_tasks() => {
-            Tone::Bad.badge("update paused")
+fn status(cx: &Context, service: &Service) -> Markup {
+    match (state(service), cx.problem(&service.id)) {
+        // A global job has these counts even if some of its tasks failed.
+        ((Tone::Good, _), problem @ Some(_)) if desired_tasks(service) == 0 => {
+            badge((Tone::Quiet, "not running"), problem)
         }
-        Some(state) if state.is_paused() => Tone::Warn.badge("update paused"),
-        Some(UpdateState::Updating) => Tone::Busy.badge("updating"),
-        Some(UpdateState::RollbackStarted) => Tone::Busy.badge("rolling back"),
-        _ if service.needs_attention && service.spec.mode.is_job() => {
-            Tone::Warn.badge("tasks failed")
-        }
-        _ if service.needs_attention && status.running_tasks == 0 => Tone::Bad.badge("not running"),
-        _ if service.needs_attention && status.running_tasks < service.desired_tasks() => {
-            Tone::Bad.badge("missing tasks")
-        }
-        _ if service.needs_attention => Tone::Bad.badge("needs attention"),
-        _ if service.desired_tasks() == 0 && status.completed_tasks > 0 => {
-            Tone::Good.badge("completed")
-        }
-        _ if service.desired_tasks() == 0 => Tone::Quiet.badge("idle"),
-        _ if status.running_tasks == 0 => Tone::Quiet.badge("not running"),
-        _ if status.running_tasks < service.desired_tasks() => Tone::Quiet.badge("partly running"),
-        _ => Tone::Good.badge("running"),
+        (state, problem) => badge(state, problem),
     }
 }
 
-/// Returns the error of the service's newest task that has one.
-fn last_error<'a>(service: &Service, tasks: &'a [Task]) -> &'a str {
-    let failed = tasks
-        .iter()
-        .filter(|task| task.service_id == service.id && !task.status.err.is_empty());
-    let newest = failed.max_by_key(|task| dates::parse(&task.created_at));
-    newest.map_or("", |task| &task.status.err)
+/// Puts the update state and the task counts into words. Only a finding makes them a problem.
+fn state(service: &Service) -> (Tone, &'static str) {
+    let (counts, desired) = (counts(service), desired_tasks(service));
+    match update_state(service) {
+        Some(state) if state.is_paused() => (Tone::Quiet, "update paused"),
+        Some(UpdateState::Updating) => (Tone::Busy, "updating"),
+        Some(UpdateState::RollbackStarted) => (Tone::Busy, "rolling back"),
+        _ if desired == 0 && counts.completed_tasks > 0 => (Tone::Good, "completed"),
+        _ if desired == 0 => (Tone::Quiet, "idle"),
+        _ if counts.running_tasks == 0 => (Tone::Quiet, "not running"),
+        _ if counts.running_tasks < desired => (Tone::Quiet, "partly running"),
+        _ => (Tone::Good, "running"),
+    }
 }
 
 /// Returns a name such as `web.2`. Tasks of a global service don't have a number.
@@ -263,7 +277,7 @@ pub(super) fn task_name(service: &str, task: &Task) -> String {
 pub(super) fn task_table(
     cx: &Context,
     tasks: &mut [Task],
-    services: &[ServiceSummary],
+    services: &[Service],
     nodes: &[Node],
 ) -> Markup {
     tasks.sort_by_cached_key(|task| match task.desired_state {
@@ -275,12 +289,13 @@ pub(super) fn task_table(
         let service = services.iter().find(|it| it.id == task.service_id);
         let name = task_name(service.map_or(&task.service_id, |it| &it.spec.name), task);
         let node = nodes.iter().find(|node| node.id == task.node_id);
-        [
-            html! { (link("service", &task.service_id, &name)) (note(&task.id)) },
-            node.map_or_else(|| note("None"), |node| link("node", &node.id, node.name())),
+        let cells = [
+            html! { (link(cx, "service", &task.service_id, &name)) (note(&task.id)) },
+            node.map_or_else(|| note("None"), |it| link(cx, "node", &it.id, it.name())),
             html! { (task_badge(task, node)) (note(&task.status.err)) },
             dates::relative(cx, &task.status.timestamp),
-        ]
+        ];
+        (&task.id, cells)
     });
     html! { (table(["Task", "Node", "Status", "Since"], rows)) (pager) }
 }
@@ -315,12 +330,13 @@ fn identity_table(cx: &Context, identities: &[TaskIdentity]) -> Markup {
         let name = identity
             .task
             .strip_suffix(&format!(".{}", identity.task_id));
-        [
+        let cells = [
             text(name.unwrap_or(&identity.task)),
             html! { (tone.badge(identity.state.as_str())) (note(&identity.error)) },
             digest(&identity.serial),
             dates::expiration(cx, identity.not_after.as_deref().unwrap_or_default()),
-        ]
+        ];
+        (&identity.task_id, cells)
     });
     html! {
         @if let Some(first) = identities.first() { p.intro { code { (text(&first.spiffe_id)) } } }
@@ -333,15 +349,13 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
+    use crate::{context::test_options, html::capitalized};
 
     fn service(mode: &Value, [running, desired, completed]: [usize; 3]) -> Service {
         let service = json!({"Spec": {"Mode": mode}, "ServiceStatus": {
             "RunningTasks": running, "DesiredTasks": desired, "CompletedTasks": completed,
         }});
-        Service {
-            summary: serde_json::from_value(service).unwrap(),
-            needs_attention: false,
-        }
+        serde_json::from_value(service).unwrap()
     }
 
     #[test]
@@ -356,14 +370,24 @@ mod tests {
             (&json!({"Global": {}}), [0, 0, 0], "Idle"),
         ] {
             let service = service(mode, counts);
-            assert!(status(&service).0.contains(badge), "{mode} {counts:?}");
+            assert_eq!(capitalized(state(&service).1), badge, "{mode} {counts:?}");
         }
     }
 
     #[test]
     fn a_failed_global_job_is_not_completed() {
-        let mut service = service(&json!({"GlobalJob": {}}), [0, 0, 2]);
-        service.needs_attention = true;
-        assert!(status(&service).0.contains("Tasks failed"));
+        let service = Service {
+            id: "job".to_owned(),
+            ..service(&json!({"GlobalJob": {}}), [0, 0, 2])
+        };
+        let options = test_options();
+        let mut cx = Context::new(&options, "");
+        let finding = json!({"severity": "warning", "subject": {"id": "job"}});
+        cx.diagnosis.findings = vec![serde_json::from_value(finding).unwrap()];
+        let shown = status(&cx, &service).0;
+        assert!(
+            shown.contains("warn") && shown.contains("Not running"),
+            "{shown}"
+        );
     }
 }

@@ -5,16 +5,21 @@ use maud::{Markup, html};
 use waxseal_api_types::{
     ErrorReason, WarningCode,
     docker::{LocalNodeState, Reachability},
-    managers::Managers,
+    findings::{Coverage, Finding},
+    managers::Manager,
     status::{LocalRole, NodeStatus},
     users::Role,
 };
 use waxseal_client::Error;
 
+use super::{
+    STACK_READERS,
+    attention::{self, notices},
+};
 use crate::{
     context::Context,
     html::{
-        Tone, banner, command, counted, icon,
+        Tone, banner, card, command, icon,
         layout::{Page, Refresh},
         list::table,
         sentence, shell, text,
@@ -24,9 +29,15 @@ use crate::{
 type Response = (StatusCode, Page);
 
 const LOCKED: &str = "This manager is locked";
-const NO_QUORUM: &str = "The cluster has no quorum";
-const NO_QUORUM_EFFECT: &str = "Tasks keep running, but you can't read or change the cluster until \
-                                more than half of the managers are online and unlocked.";
+/// The findings that mean that this node can't read the cluster's state.
+const OUTAGES: [WarningCode; 6] = [
+    WarningCode::ManagerLocked,
+    WarningCode::NoQuorum,
+    WarningCode::NodeFailed,
+    WarningCode::NodeRejected,
+    WarningCode::NodeStarting,
+    WarningCode::NotInCluster,
+];
 
 fn state(status: StatusCode, icon_name: &str, title: &str, body: Markup) -> Response {
     let page = Page {
@@ -51,7 +62,7 @@ fn not_a_manager(title: &str, body: Markup) -> Response {
 }
 
 pub(super) fn not_found(message: &str) -> Response {
-    let body = html! { (sentence(message)) a.button href="./" { "Go to the overview" } };
+    let body = html! { (sentence(message)) a.button href="./" { "Go to the start page" } };
     state(StatusCode::NOT_FOUND, "search", "Not found", body)
 }
 
@@ -77,19 +88,34 @@ pub(super) fn forbidden(cx: &Context, roles: &[Role]) -> Response {
 }
 
 pub(super) fn timed_out(cx: &Context) -> Response {
-    let body = html! {
-        p { "The manager may be overloaded, or it may have lost its quorum. Check its status:" }
-        (status_command(cx))
-    };
-    outage("warn", "The manager isn't responding", body)
+    undiagnosed(cx, "The manager isn't responding")
 }
 
-/// Only administrators can read the status, so other users need the manager's own socket.
-fn status_command(cx: &Context) -> Markup {
-    if cx.is_admin() {
-        return command(cx, &["status"]);
+/// Explains an outage whose cause the console doesn't know.
+fn undiagnosed(cx: &Context, title: &str) -> Response {
+    let body = html! {
+        p { "Other managers may still work. To find the cause, run:" }
+        @if cx.has_role(STACK_READERS) {
+            (command(cx, &["doctor"]))
+        } @else {
+            (shell("waxseal doctor"))
+            p { "Your role can't run this command, so run it on the manager's host." }
+        }
+    };
+    with_findings(cx, None, outage("warn", title, body))
+}
+
+/// Adds the daemon's findings to an outage page, except the one that the page is about.
+fn with_findings(cx: &Context, cause: Option<&Finding>, (status, mut page): Response) -> Response {
+    let others = cx.findings_where(|finding| Some(finding) != cause);
+    let title = match cx.diagnosis.coverage {
+        Coverage::LocalState => "Findings from what this manager last knew",
+        Coverage::Cluster | Coverage::Node => "Findings",
+    };
+    if !others.is_empty() {
+        page.body = html! { (page.body) (card(title, notices(cx, others, true))) };
     }
-    html! { p { "Run this on the manager's host." } (shell("waxseal status")) }
+    (status, page)
 }
 
 /// Explains a failed request.
@@ -101,12 +127,9 @@ pub(super) fn failed(cx: &Context, error: &Error) -> Response {
         ..
     } = error
     else {
-        let cause = std::error::Error::source(error).map(ToString::to_string);
         let body = html! {
-            (sentence(&error.to_string()))
-            (sentence(&cause.unwrap_or_default()))
-            p { "Check that the daemon is running. On its host, run:" }
-            (shell("systemctl status waxseal"))
+            (sentence(&error.explanation()))
+            div.fix { (sentence(&error.connection_hint().unwrap_or_default())) }
         };
         return outage("bad", "The console can't reach the daemon", body);
     };
@@ -121,79 +144,79 @@ pub(super) fn failed(cx: &Context, error: &Error) -> Response {
             outage("lock", LOCKED, body)
         }
         _ if *reason == Some(ErrorReason::NoLeader) => {
-            let body = html! { p { (NO_QUORUM_EFFECT) } (status_command(cx)) };
-            outage("bad", NO_QUORUM, body)
+            undiagnosed(cx, "This manager can't read the cluster's state")
         }
         _ => state(*status, "warn", "The request failed", sentence(message)),
     }
 }
 
-/// Explains to an administrator why this node can't read the cluster's state.
-pub(super) async fn unavailable(cx: &Context<'_>, group: &Managers) -> Result<Response, Error> {
-    let status = cx.api.status().await?;
-    let steps = html! {
-        @for step in &status.next { (sentence(step)) }
-        @for warning in &status.warnings { div.note { (sentence(warning)) } }
+/// Explains why this node can't read the cluster's state, if the diagnosis shows that.
+pub(super) async fn unavailable(cx: &Context<'_>) -> Result<Option<Response>, Error> {
+    if cx.diagnosis.coverage == Coverage::Cluster {
+        return Ok(None);
+    }
+    let mut findings = cx.diagnosis.findings.iter();
+    let cause = findings.find(|finding| OUTAGES.contains(&finding.code));
+    if cx.is_admin() && cx.diagnosis.coverage == Coverage::Node {
+        let status = cx.api.status().await?;
+        if let Some(response) = without_manager(cx, &status, cause) {
+            return Ok(Some(response));
+        }
+    }
+    let Some(cause) = cause else {
+        return Ok(None);
     };
-    Ok(match (&status.state, &status.role) {
-        (LocalNodeState::Locked, _) => outage("lock", LOCKED, locked(cx, &status)),
-        (LocalNodeState::Inactive, _) => {
-            let body = html! {
-                p { "To create a cluster whose managers encrypt their state, run:" }
-                (command(cx, &["swarm", "init", "--autolock"]))
-                p { "To join a cluster instead, run this on one of its managers:" }
-                (shell("waxseal swarm join-token worker"))
-            };
-            not_a_manager("This node isn't in a cluster", body)
+    let managers = cx.read_as_admin(cx.api.managers()).await;
+    let managers = managers.unwrap_or_default().managers;
+    let body = html! {
+        (attention::body(cx, cause))
+        @if !managers.is_empty() {
+            (table(["Manager", "Address", "Seen from here"], managers.iter().map(manager_row)))
         }
-        _ if status
-            .concerns
-            .iter()
-            .any(|warning| warning.code == WarningCode::NodeRejected) =>
-        {
-            outage("bad", "The managers reject this node", steps)
+    };
+    let response = outage("bad", &cause.title, body);
+    Ok(Some(with_findings(cx, Some(cause), response)))
+}
+
+/// Returns the pages that guide an administrator on a node whose manager isn't running.
+fn without_manager(cx: &Context, status: &NodeStatus, cause: Option<&Finding>) -> Option<Response> {
+    Some(match (&status.state, &status.role, cause) {
+        (LocalNodeState::Locked, ..) => {
+            with_findings(cx, cause, outage("lock", LOCKED, locked(cx, status)))
         }
-        (_, Some(LocalRole::Worker)) => {
+        (LocalNodeState::Inactive, _, Some(cause)) => {
+            let response = not_a_manager(&cause.title, attention::body(cx, cause));
+            with_findings(cx, Some(cause), response)
+        }
+        (_, _, Some(_)) => return None,
+        (_, Some(LocalRole::Worker), None) => {
             let managers = status.managers.iter().map(|manager| manager.addr.as_str());
             let body = html! {
                 p { "Only managers have the cluster's state. Start the console on a manager:" }
                 (shell("waxseal console"))
                 p { "Managers: " (text(&managers.collect::<Vec<_>>().join(", "))) }
             };
-            not_a_manager("This node is a worker", body)
+            with_findings(cx, None, not_a_manager("This node is a worker", body))
         }
-        _ if status.group.as_ref().is_some_and(|it| it.leader.is_none()) => {
-            let rows = group.managers.iter().map(|manager| {
-                let name = Some(&manager.hostname).filter(|name| !name.is_empty());
-                let name = name.unwrap_or(&manager.node_id);
-                let tone = match manager.reachability {
-                    Reachability::Reachable => Tone::Good,
-                    Reachability::Unreachable => Tone::Bad,
-                    _ => Tone::Quiet,
-                };
-                let this = html! { @if manager.is_self { (Tone::Quiet.badge("this manager")) } };
-                [
-                    html! { (text(name)) " " (this) },
-                    text(&manager.addr),
-                    tone.badge(manager.reachability.as_str()),
-                ]
-            });
-            let body = html! {
-                p {
-                    (NO_QUORUM_EFFECT) " It needs " (group.quorum.needed) " of its "
-                    (counted(group.quorum.voters, "manager")) "."
-                }
-                (table(["Manager", "Address", "Status"], rows))
-                (steps)
-                (command(cx, &["doctor"]))
-            };
-            outage("bad", NO_QUORUM, body)
-        }
-        _ => {
-            let body = html! { (sentence(&status.error)) (steps) (status_command(cx)) };
-            outage("warn", "This node isn't ready", body)
-        }
+        (.., None) => undiagnosed(cx, "This node isn't ready"),
     })
+}
+
+fn manager_row(manager: &Manager) -> (&str, [Markup; 3]) {
+    let name = Some(&manager.hostname).filter(|name| !name.is_empty());
+    let name = name.unwrap_or(&manager.node_id);
+    let tone = match manager.reachability {
+        Reachability::Reachable => Tone::Good,
+        Reachability::Unreachable => Tone::Bad,
+        _ => Tone::Quiet,
+    };
+    let this = html! { @if manager.is_self { (Tone::Quiet.badge("this manager")) } };
+    let cells = [
+        html! { (text(name)) " " (this) },
+        text(&manager.addr),
+        tone.badge(manager.reachability.as_str()),
+    ];
+    (&manager.node_id, cells)
 }
 
 fn locked(cx: &Context, status: &NodeStatus) -> Markup {
@@ -209,6 +232,5 @@ fn locked(cx: &Context, status: &NodeStatus) -> Markup {
             (command(cx, &["unlock"]))
             @for step in &status.next { (sentence(step)) }
         }
-        @for warning in &status.warnings { (sentence(warning)) }
     }
 }
