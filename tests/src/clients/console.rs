@@ -99,6 +99,14 @@ impl Console {
         http_request(&self.address, &line, headers, "")
     }
 
+    /// Sends a signal to the process.
+    ///
+    /// # Errors
+    /// Fails if the process has exited.
+    pub fn signal(&self, signal: Signal) -> Result<()> {
+        self.running.signal(signal)
+    }
+
     /// Interrupts the process as Ctrl-C does, and expects exit code 0.
     ///
     /// # Errors

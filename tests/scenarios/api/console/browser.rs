@@ -28,6 +28,18 @@ const CHECK: &str = "return (async () => {
     }
     return problems;
 })()";
+/// Returns whatever is wider than the window, and the table cells that are too narrow to read.
+const CHECK_WIDTH: &str = "const cells = [...document.querySelectorAll('td > div')];
+    const isCramped = (it) => it.clientWidth < 120 || it.scrollWidth > it.clientWidth;
+    const isTooWide = document.documentElement.scrollWidth > innerWidth;
+    return cells.filter(isCramped).map((it) => it.innerText).concat(isTooWide ? ['page'] : [])";
+/// Opens one link to each kind of page, and returns the links that fail.
+const CHECK_LINKS: &str = "return (async () => {
+    const links = new Map([...document.links].map((it) => [it.pathname, it.href]));
+    links.delete(location.pathname);
+    const responses = await Promise.all([...links.values()].map((it) => fetch(it)));
+    return responses.filter((it) => !it.ok).map((it) => it.url);
+})()";
 
 pub(super) struct Browser {
     address: String,
@@ -151,6 +163,42 @@ impl Browser {
         Ok(())
     }
 
+    /// Like [`Browser::updates_to`], but doesn't wait for the page's next regular update.
+    pub(super) fn updates_now_to(&self, texts: &[&str]) -> Result<()> {
+        self.run("dispatchEvent(new Event('visibilitychange'))")?;
+        self.updates_to(texts)
+    }
+
+    /// Waits until the page's tables have this many rows.
+    pub(super) fn shows_rows(&self, count: usize) -> Result<()> {
+        eventually(format!("the page has {count} rows"), SOON, || {
+            let rows = self.run("return document.querySelectorAll('tbody tr').length")?;
+            ensure!(rows == count, "{}", self.text()?);
+            Ok(())
+        })
+    }
+
+    pub(super) fn lacks(&self, texts: &[&str]) -> Result<()> {
+        let shown = self.text()?;
+        ensure!(!texts.iter().any(|text| shown.contains(text)), "{shown}");
+        Ok(())
+    }
+
+    /// Checks whether anything in an element looks healthy.
+    pub(super) fn is_green(&self, selector: &str, expected: bool) -> Result<()> {
+        let script =
+            format!("return !!document.querySelector('{selector}').querySelector('.good')");
+        ensure!(self.run(&script)? == expected, "{}", self.text()?);
+        Ok(())
+    }
+
+    /// Checks that the client's role can open the pages that this page links to.
+    pub(super) fn check_links(&self) -> Result<()> {
+        let failed = self.run(CHECK_LINKS)?;
+        ensure!(failed == json!([]), "{failed}");
+        Ok(())
+    }
+
     /// Types into whatever has the focus.
     pub(super) fn press(&self, keys: &str) -> Result<()> {
         let stroke = |key| ["keyDown", "keyUp"].map(|kind| json!({"type": kind, "value": key}));
@@ -182,16 +230,18 @@ impl Browser {
         })
     }
 
-    /// Checks the page's accessibility, that it fits on a phone, and that the browser has reported
+    /// Checks the page's accessibility, that it fits small screens, and that the browser has reported
     /// no script errors or policy violations.
     pub(super) fn check_page(&self) -> Result<()> {
         let url = self.run("return location.href")?;
         self.run(&self.axe)?;
         let problems = self.run(CHECK)?;
         ensure!(problems == json!([]), "{url}: {problems}");
-        self.set_width(360)?;
-        let width = self.run("return document.documentElement.scrollWidth")?;
-        ensure!(width.as_u64() <= Some(360), "{url} is {width} pixels wide");
+        for width in [320, 800] {
+            self.set_width(width)?;
+            let problems = self.run(CHECK_WIDTH)?;
+            ensure!(problems == json!([]), "{url} at {width} pixels: {problems}");
+        }
         self.set_width(1280)?;
         // Pages that explain an outage have an error status, which is logged too.
         let log = self.post("se/log", &json!({"type": "browser"}))?;

@@ -1,6 +1,8 @@
-//! Tests the web console in a real browser, against a real cluster.
+//! Tests the web console in a real browser, against a real cluster and a fake daemon.
 
 mod browser;
+mod fake;
+mod states;
 
 use std::{
     fs,
@@ -13,8 +15,8 @@ use std::{
 use anyhow::{Context, Result, ensure};
 use serde_json::json;
 use waxseal_tests::{
-    Cli, Console, DaemonOptions, Scene, Waxseal, eventually, http_request, node_id, require,
-    scenario,
+    Cli, Console, DaemonOptions, Scene, UserContext, Waxseal, eventually, http_request, node_id,
+    require, scenario,
 };
 
 use self::browser::{Browser, SOON};
@@ -53,9 +55,20 @@ fn the_console_shows_a_cluster_in_a_browser() -> Result<()> {
         pages(&console, &manager, &browser, &hidden)?;
         search_and_paging(&console, &manager, &browser)?;
         secret_update(&console, &manager, &browser)?;
+        trial_and_rollback(&console, &manager, &browser)?;
         root_rotation(&console, &manager, &mut worker, &browser)?;
         viewer(scene, &manager, &browser)?;
-        outages(scene, &console, &mut manager, &mut worker, &browser)?;
+        discovery(scene, &manager, &browser)?;
+        let remote = auditor(scene, &manager, &browser)?;
+        states::check(scene, &manager.cli, &browser)?;
+        outages(
+            scene,
+            [&console, &remote],
+            &mut manager,
+            &mut worker,
+            &browser,
+        )?;
+        remote.stop()?;
         console.stop()?;
         browser.updates_to(&["This page is out of date"])?;
         manager.cli.ok(&["swarm", "leave", "--force"]).map(drop)
@@ -100,6 +113,8 @@ fn the_console_puts_the_users_certificates_and_records_first() -> Result<()> {
             expirations.contains("site_cert") && expirations.contains("partner_ca"),
             "{expirations}"
         );
+        let listed = node.engine.get("/waxseal/v1/secrets/certificates")?;
+        ensure!(listed[0]["unused"] == true, "{listed}");
         let users = page("audit")?;
         ensure!(
             users.contains("secret.create") && !users.contains("audit.start"),
@@ -298,7 +313,7 @@ fn pages(console: &Console, manager: &Waxseal, browser: &Browser, hidden: &[Stri
         );
         Ok(())
     })?;
-    let pages: [(&str, &[&str]); 10] = [
+    let pages: [(&str, &[&str]); 12] = [
         (
             "",
             &[
@@ -320,10 +335,15 @@ fn pages(console: &Console, manager: &Waxseal, browser: &Browser, hidden: &[Stri
             "secret?id=bank_key",
             &[MARKUP, "No service uses this secret"],
         ),
+        ("configs", &["shop_page", "2 tasks up to date"]),
+        (
+            "config?id=shop_page",
+            &[MARKUP, "2 of 2 tasks on version 1"],
+        ),
         ("services", &["shop_web", "bank_job"]),
         (
             "service?id=shop_web",
-            &[MARKUP, "shop_key", "/service/shop_web"],
+            &[MARKUP, "shop_key", "shop_page", "/service/shop_web"],
         ),
         ("logs?id=shop_web", &[MARKUP, "shop_web."]),
         ("audit", &["secret.create", "logs.read"]),
@@ -345,16 +365,23 @@ fn pages(console: &Console, manager: &Waxseal, browser: &Browser, hidden: &[Stri
         );
         browser.check_page()?;
     }
+    for path in ["services", "service?id=bank_job", "logs?id=bank_job"] {
+        browser.visit(console, path)?;
+        let script = "return document.querySelector('.flag, .notice').textContent";
+        let shown = browser.run(script)?.to_string();
+        ensure!(
+            shown.contains("A service is missing tasks"),
+            "{path}: {shown}"
+        );
+    }
     Ok(())
 }
 
 /// Uses only the keyboard.
 fn search_and_paging(console: &Console, manager: &Waxseal, browser: &Browser) -> Result<()> {
+    browser.visit(console, "audit")?;
     browser.press(&format!("/bank_key{ENTER}"))?;
-    eventually("the audit log has only one match", SOON, || {
-        ensure!(browser.run("return document.querySelectorAll('tbody tr').length")? == 1);
-        Ok(())
-    })?;
+    browser.shows_rows(1)?;
     for number in 0..60 {
         let secret = json!({"Name": format!("bulk{number:02}"), "Data": "eA=="});
         manager
@@ -402,6 +429,41 @@ fn secret_update(console: &Console, manager: &Waxseal, browser: &Browser) -> Res
     Ok(())
 }
 
+/// Follows a good and a bad value for a service with one replica.
+fn trial_and_rollback(console: &Console, manager: &Waxseal, browser: &Browser) -> Result<()> {
+    const KINDS: [&str; 2] = ["secret", "config"];
+    let cli = &manager.cli;
+    for kind in KINDS {
+        cli.ok_with_input(&[kind, "create", "tried", "-"], b"good")?;
+    }
+    let create = "service create --name single --constraint node.role==manager --secret tried \
+                  --config tried --label waxseal.secrets.monitor=5m -- sh -c";
+    let script = "while grep -q good /run/secrets/tried && grep -q good /tried; do sleep 1; done; \
+                  exit 3";
+    cli.ok(&Vec::from_iter(create.split(' ').chain([script])))?;
+    for kind in KINDS {
+        let update = [kind, "update", "--safe", "--detach", "tried", "-"];
+        let list = format!("{kind}s?q=tried");
+        browser.visit(console, &format!("{kind}?id=tried"))?;
+        cli.ok_with_input(&update, b"good too")?;
+        browser.updates_to(&["Version 2 is on trial", "Monitoring"])?;
+        browser.is_green("main", false)?;
+        ensure!(cli.ok(&[kind, "ps", "tried"])?.contains("monitoring"));
+        browser.visit(console, &list)?;
+        browser.shows(&["Monitoring"])?;
+        cli.ok_with_input(&update, b"bad")?;
+        browser.updates_to(&["was rolled back", "exit (3)"])?;
+        browser.is_green("main", false)?;
+        eventually("the task runs again", SOON, || {
+            let versions = format!("/waxseal/v1/{kind}s/tried/versions");
+            let task = manager.engine.get(&versions)?["tasks"][0].take();
+            ensure!(task["pending"] == false, "{task}");
+            Ok(())
+        })?;
+    }
+    cli.ok(&["service", "rm", "single"]).map(drop)
+}
+
 fn root_rotation(
     console: &Console,
     manager: &Waxseal,
@@ -414,7 +476,7 @@ fn root_rotation(
     browser.updates_to(&[
         "Root rotation in progress",
         "1 of 2 nodes renewed",
-        "holding up",
+        "A root rotation is in progress",
     ])?;
     browser.check_page()?;
     worker.up()?;
@@ -423,11 +485,24 @@ fn root_rotation(
     Ok(())
 }
 
-fn viewer(scene: &Scene, manager: &Waxseal, browser: &Browser) -> Result<()> {
-    let user = manager.add_user("vera", &["--role", "viewer", "--stack", "shop"])?;
-    let log = scene.dir().join("viewer.log");
+/// Adds a user, and signs in to a console that connects with the user's context.
+fn start_as(
+    scene: &Scene,
+    manager: &Waxseal,
+    browser: &Browser,
+    name: &str,
+    flags: &[&str],
+) -> Result<(UserContext, Console)> {
+    let user = manager.add_user(name, flags)?;
+    let log = scene.dir().join(format!("{name}.log"));
     let console = Console::start(&user.cli, &["console", "--no-browser"], &log)?;
     browser.open(&console.link()?)?;
+    Ok((user, console))
+}
+
+fn viewer(scene: &Scene, manager: &Waxseal, browser: &Browser) -> Result<()> {
+    let flags = ["--role", "viewer", "--stack", "shop"];
+    let (user, console) = start_as(scene, manager, browser, "vera", &flags)?;
     browser.shows(&["vera · viewer role", "Only administrators can see these"])?;
     let hint = format!("waxseal --context {} service logs", user.name);
     for (path, text) in [
@@ -448,6 +523,8 @@ fn viewer(scene: &Scene, manager: &Waxseal, browser: &Browser) -> Result<()> {
         );
     }
     browser.check_page()?;
+    browser.visit(&console, "service?id=shop_web")?;
+    browser.check_links()?;
     let denied = manager.cli.ok(&["audit", "ls", "--denied"])?;
     ensure!(denied.lines().count() <= 1, "{denied}");
     browser.visit(&console, "secret?id=bank_key")?;
@@ -458,9 +535,31 @@ fn viewer(scene: &Scene, manager: &Waxseal, browser: &Browser) -> Result<()> {
     console.stop()
 }
 
+fn discovery(scene: &Scene, manager: &Waxseal, browser: &Browser) -> Result<()> {
+    let (_, console) = start_as(scene, manager, browser, "dirk", &["--role", "discovery"])?;
+    browser.shows(&["dirk · discovery role"])?;
+    browser.visit(&console, "service?id=shop_web")?;
+    browser.shows(&["2 of 2"])?;
+    browser.check_links()?;
+    console.stop()
+}
+
+/// Returns the auditor's console.
+fn auditor(scene: &Scene, manager: &Waxseal, browser: &Browser) -> Result<Console> {
+    let (_, console) = start_as(scene, manager, browser, "audrey", &["--role", "auditor"])?;
+    browser.shows(&["audrey · auditor role", "user.create"])?;
+    browser.check_links()?;
+    browser.visit(&console, "audit?field=action&q=secret.updated")?;
+    browser.shows(&["This search isn't valid", "secret.updated"])?;
+    browser.press(&format!("/secret.update{ENTER}"))?;
+    browser.shows(&["shop_key", "tried"])?;
+    Ok(console)
+}
+
+/// `remote` connects with a user's context.
 fn outages(
     scene: &Scene,
-    console: &Console,
+    [console, remote]: [&Console; 2],
     manager: &mut Waxseal,
     worker: &mut Waxseal,
     browser: &Browser,
@@ -472,6 +571,9 @@ fn outages(
     manager.up()?;
     browser.updates_to(&["This manager is locked"])?;
     browser.check_page()?;
+    browser.visit(remote, "")?;
+    browser.shows(&["The manager may be locked"])?;
+    browser.visit(console, "")?;
     run_suggested_command(scene, manager, browser, &key)?;
     browser.updates_to(&["2 of 2 ready"])?;
     manager
@@ -479,7 +581,23 @@ fn outages(
         .ok(&["node", "promote", &node_id(&worker.engine)?])?;
     browser.updates_to(&["2 of 2 managers", "The cluster has two managers"])?;
     worker.kill()?;
-    browser.updates_to(&["The cluster has no quorum", "It needs 2 of its 2 managers"])?;
-    browser.shows(&["You can't manage the cluster from here"])?;
+    browser.updates_to(&["You can't manage the cluster from here"])?;
+    eventually("the page shows the daemon's finding", SOON, || {
+        let diagnosis = manager.engine.get("/waxseal/v1/findings")?;
+        let mut findings = diagnosis["findings"].as_array().into_iter().flatten();
+        let finding = findings.find(|finding| finding["code"] == "no_quorum");
+        let (finding, shown) = (finding.context("no finding")?, browser.text()?);
+        ensure!(
+            browser.run("return document.querySelector('h1').textContent")? == finding["title"]
+        );
+        for part in ["explanation", "fix"] {
+            let text = finding[part].as_str().context("no text")?.replace('`', "");
+            ensure!(
+                shown.to_lowercase().contains(&text.to_lowercase()),
+                "{shown}"
+            );
+        }
+        Ok(())
+    })?;
     browser.check_page()
 }
