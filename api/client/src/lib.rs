@@ -16,6 +16,7 @@ mod socket;
 mod tls;
 mod updates;
 
+pub use audit::RemovedNodes;
 pub use client::{Client, StreamingBody, filters, next_body_chunk, segment};
 pub use error::Error;
 pub use reads::Read;

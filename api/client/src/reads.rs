@@ -102,6 +102,7 @@ reads! {
     task_identities(id) -> Vec<identity::TaskIdentity> = "/waxseal/v1/services/{id}/identities";
     users() -> Vec<users::User> = "/waxseal/v1/users";
     stacks() -> Vec<stacks::ConfinedStack> = "/waxseal/v1/stacks";
+    audit_status() -> audit::AuditStatus = "/waxseal/v1/audit";
     audit_records() -> audit::AuditPage = "/waxseal/v1/audit/records";
     cluster_keys() -> keys::ClusterKeys = "/waxseal/v1/keys";
     sources() -> Vec<sources::Source> = "/waxseal/v1/sources";

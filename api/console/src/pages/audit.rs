@@ -5,7 +5,7 @@ use maud::{Markup, html};
 use serde_json::Value;
 use time::{Duration, format_description::well_known::Rfc3339};
 use waxseal_api_types::audit::{AuditPage, AuditRecord, misses_denials};
-use waxseal_client::{Error, segment};
+use waxseal_client::{Error, RemovedNodes, segment};
 
 use super::attention::{belongs_to, notices};
 use crate::{
@@ -43,12 +43,20 @@ const ACTORS: [(&str, &str); 6] = [
     ("node_id", "node "),
 ];
 
+/// One page of records, and what is known about the ones that the search couldn't find.
+struct Search {
+    found: AuditPage,
+    removed_nodes: RemovedNodes,
+    /// True if the search reached the oldest record before the start of its period.
+    exceeds_log: bool,
+}
+
 /// Returns the form with the results, or with the reason that the daemon rejected the search.
 pub(super) async fn page(cx: &Context<'_>) -> Result<(StatusCode, Page), Error> {
     let (status, results) = match search(cx).await {
-        Ok(found) => (
+        Ok(search) => (
             StatusCode::OK,
-            html! { (warnings(cx, &found)) (results(cx, found)) },
+            html! { (warnings(cx, &search)) (results(cx, search.found)) },
         ),
         Err(Error::Rejected {
             status: status @ StatusCode::BAD_REQUEST,
@@ -70,17 +78,27 @@ pub(super) async fn page(cx: &Context<'_>) -> Result<(StatusCode, Page), Error> 
     Ok((status, page))
 }
 
-async fn search(cx: &Context<'_>) -> Result<AuditPage, Error> {
-    let mut request = cx.api.audit_records().query(&query(cx));
-    if field(cx) == "node" && !cx.param("q").is_empty() {
-        let ids = cx.api.removed_node_ids(cx.param("q")).await?;
-        request = request.query(&format!("node_ids={}", segment(&ids)));
-    }
-    request.await
+async fn search(cx: &Context<'_>) -> Result<Search, Error> {
+    let removed_nodes = match (field(cx), cx.param("q")) {
+        ("node", name) if !name.is_empty() => cx.api.removed_nodes(name).await?,
+        _ => RemovedNodes::default(),
+    };
+    let request = cx.api.audit_records().query(&query(cx, &removed_nodes));
+    let found = request.await?;
+    let exceeds_log = match (found.before, since(cx)) {
+        (None, Some(since)) => !cx.api.audit_goes_back_to(&since).await?,
+        _ => false,
+    };
+    Ok(Search {
+        found,
+        removed_nodes,
+        exceeds_log,
+    })
 }
 
 /// Explains each reason that the results may be incomplete.
-fn warnings(cx: &Context, found: &AuditPage) -> Markup {
+fn warnings(cx: &Context, search: &Search) -> Markup {
+    let found = &search.found;
     let missing = usize::try_from(found.missing).unwrap_or(usize::MAX);
     let is_filtered = !cx.param("q").is_empty();
     html! {
@@ -104,6 +122,16 @@ fn warnings(cx: &Context, found: &AuditPage) -> Markup {
                     "This manager is missing " (counted(missing, "record"))
                     ". Try again later, or connect to another manager."
                 }
+            }))
+        }
+        @if search.removed_nodes.is_partial {
+            (Tone::Warn.notice("Many removed nodes had this name", html! {
+                p { "Records of the earliest ones may be missing. Search for those nodes by ID." }
+            }))
+        }
+        @if search.exceeds_log {
+            (Tone::Warn.notice("The log doesn't go back that far", html! {
+                p { "It no longer has its oldest records." }
             }))
         }
         @if found.before.is_some() && found.records.len() < PAGE_ROWS {
@@ -156,16 +184,22 @@ fn hides_automatic(cx: &Context) -> bool {
         .all(|key| cx.param(key).is_empty())
 }
 
-fn query(cx: &Context) -> String {
-    let hours = cx.param("hours").parse::<u16>().ok();
-    let since = hours.and_then(|it| (cx.now - Duration::hours(it.into())).format(&Rfc3339).ok());
+fn since(cx: &Context) -> Option<String> {
+    let hours: u16 = cx.param("hours").parse().ok()?;
+    (cx.now - Duration::hours(hours.into()))
+        .format(&Rfc3339)
+        .ok()
+}
+
+fn query(cx: &Context, removed_nodes: &RemovedNodes) -> String {
     let mut query = format!("limit={PAGE_ROWS}");
     for (key, value) in [
         (field(cx), cx.param("q")),
         ("denied", cx.param("denied")),
         ("by_client", if hides_automatic(cx) { "true" } else { "" }),
         ("before", cx.param("before")),
-        ("since", &since.unwrap_or_default()),
+        ("since", &since(cx).unwrap_or_default()),
+        ("node_ids", &removed_nodes.ids),
     ] {
         query.extend((!value.is_empty()).then(|| format!("&{key}={}", segment(value))));
     }

@@ -105,7 +105,7 @@ fn undiagnosed(cx: &Context, title: &str) -> Response {
     with_findings(cx, None, outage("warn", title, body))
 }
 
-/// Adds the daemon's findings to an outage page, except the one that the page is about.
+/// Adds the daemon's findings to an outage page, except the page's own cause.
 fn with_findings(cx: &Context, cause: Option<&Finding>, (status, mut page): Response) -> Response {
     let others = cx.findings_where(|finding| Some(finding) != cause);
     let title = match cx.diagnosis.coverage {

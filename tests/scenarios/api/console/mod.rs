@@ -123,6 +123,11 @@ fn the_console_puts_the_users_certificates_and_records_first() -> Result<()> {
         for path in ["audit?show=all", "audit?field=action&q=audit"] {
             ensure!(page(path)?.contains("audit.start"), "{path}");
         }
+        let recent = page("audit?field=node&q=gone&hours=1")?;
+        ensure!(
+            recent.contains("No records match") && !recent.contains("go back"),
+            "{recent}"
+        );
         console.stop()
     })
 }

@@ -145,7 +145,11 @@ fn incomplete_search(daemon: &FakeDaemon, console: &Console, browser: &Browser) 
         "missing 3 records",
         "Older records may match too",
         "Cause of audit_log_short",
-    ])
+    ])?;
+    daemon.set("/waxseal/v1/audit/records", json!({}));
+    daemon.set("/waxseal/v1/audit", json!({"first": 7}));
+    browser.visit(console, "audit?hours=168")?;
+    browser.shows(&["The log doesn't go back that far"])
 }
 
 fn focus_and_selection(daemon: &FakeDaemon, console: &Console, browser: &Browser) -> Result<()> {
