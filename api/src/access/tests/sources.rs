@@ -144,8 +144,8 @@ async fn a_deployer_sees_only_the_dates_of_its_own_certificates() {
                     &json!({"Name": name, "Data": data}),
                 )
                 .await;
-            expected
-                .push(json!({"id": created.json()["ID"], "expires_at": "1971-01-01T00:00:00Z"}));
+            let id = created.json()["ID"].take();
+            expected.push(json!({"id": id, "expires_at": "1971-01-01T00:00:00Z", "unused": true}));
         }
         let path = format!("/waxseal/v1/{kind}/certificates");
         assert_eq!(deployer.get(&path).await.json(), json!(expected[..1]));
