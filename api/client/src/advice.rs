@@ -73,7 +73,7 @@ impl Error {
     }
 
     /// Returns the fix for a request that got no usable response. Returns `None` for a rejected or
-    /// invalid request, whose message says what is wrong with it.
+    /// invalid request, whose message already has the cause.
     pub fn connection_hint(&self) -> Option<String> {
         let hint = match self {
             Error::Rejected { .. } | Error::InvalidRequest(_) => return None,

@@ -96,7 +96,7 @@ async fn stored(cx: &Context<'_>, kind: Kind) -> Result<Vec<Expiration>, Error> 
 }
 
 /// Chooses what to show, earliest first. A certificate that is unused or has already expired never
-/// takes the place of one that is in use and still valid.
+/// displaces a valid certificate that is in use.
 fn select(all: impl Iterator<Item = Expiration>, now: OffsetDateTime) -> Vec<Expiration> {
     let mut all = Vec::from_iter(all.filter_map(|it| Some((dates::parse(&it.end)?, it))));
     all.sort_by_key(|(end, it)| (it.is_unused, *end));
