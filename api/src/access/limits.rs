@@ -17,7 +17,7 @@ use waxseal_cluster::{
 };
 
 use super::permission::Permission;
-use crate::http::error::ApiError;
+use crate::{cluster::dry_run, http::error::ApiError};
 
 /// Audit records that a client may add without waiting. Enough to deploy a large stack.
 const WRITE_BURST: f64 = 2000.0;
@@ -174,6 +174,9 @@ pub(crate) fn count_records(op: &Op) -> Result<(), ApiError> {
 /// # Errors
 /// Returns 429 if the client has reached its limit.
 pub(crate) fn reserve_records(records: usize) -> Result<(), ApiError> {
+    if dry_run::is_active() {
+        return Ok(());
+    }
     let taken = METER.try_with(|meter| match records.saturating_sub(meter.paid.take()) {
         0 => Ok(()),
         unpaid => take_records(&meter.writes, unpaid),
@@ -240,7 +243,7 @@ impl Limits {
         permission: Permission,
     ) -> Result<Option<StreamPermit>, ApiError> {
         use Permission::{Deploy, ReadAudit, ReadEvents, ReadLogs};
-        if matches!(permission, Deploy | ReadLogs) {
+        if matches!(permission, Deploy | ReadLogs) && !dry_run::is_active() {
             self.with(actor, |usage| take_records(&usage.writes, 1))?;
         }
         let kind = match permission {

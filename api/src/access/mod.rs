@@ -5,6 +5,7 @@
 //! objects a client sees, and what its commands may contain, is decided in
 //! `waxseal_cluster::access`.
 
+pub(crate) mod dry_run;
 mod fields;
 mod hidden;
 pub(crate) mod limits;
@@ -38,14 +39,17 @@ use self::{
     permission::Permission,
     policy::Policy,
 };
-use crate::http::{
-    error::{ApiError, Denial},
-    respond::Streamed,
-    routes::Operation,
-    server::service::ApiBackend,
-    state::ApiState,
-    swarm_api::fallback,
-    version::unversioned,
+use crate::{
+    cluster::dry_run::is_active as is_dry_run,
+    http::{
+        error::{ApiError, Denial},
+        respond::Streamed,
+        routes::Operation,
+        server::service::ApiBackend,
+        state::ApiState,
+        swarm_api::fallback,
+        version::unversioned,
+    },
 };
 
 /// The action recorded for a request that was denied.
@@ -131,7 +135,8 @@ impl Guard {
             // Boxed, so that the futures of the main socket's requests stay small.
             None => Box::pin(self.respond_checked(peer, backend, request, call, permission)).await,
         };
-        if permission == Some(Permission::LEAVE) && response.status().is_success() {
+        if permission == Some(Permission::LEAVE) && response.status().is_success() && !is_dry_run()
+        {
             self.notes.log_all_locally();
         }
         response
@@ -277,8 +282,10 @@ impl Guard {
 
     fn denial(&self, principal: &Principal, call: &Call, reason: &str) -> AccessNote {
         let end = reason.floor_char_boundary(notes::MAX_DENIAL_BYTES);
+        // A denial is recorded even in a dry run, or a client could probe its limits unnoticed.
+        let prefix = if is_dry_run() { "dry run: " } else { "" };
         AccessNote {
-            denial: reason[..end].to_owned(),
+            denial: format!("{prefix}{}", &reason[..end]),
             ..self.note(principal, call, DENIED)
         }
     }
@@ -292,6 +299,7 @@ fn audited_action(
     role: Role,
 ) -> Option<&'static str> {
     match permission {
+        _ if is_dry_run() => None,
         Some(permission) => permission.audited_action(role),
         None if backend.combined.is_none() => None,
         None => {

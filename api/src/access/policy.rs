@@ -17,17 +17,32 @@ pub(super) const OTHER_READS: [(&str, Permission); 3] = [
 
 /// The permissions of all routes. It uses the router's matcher and patterns, so both always choose
 /// the same route.
-pub(super) struct Policy(matchit::Router<Vec<(Method, Permission)>>);
+pub(super) struct Policy(matchit::Router<Vec<Rule>>);
+
+struct Rule {
+    method: Method,
+    permission: Permission,
+    has_dry_run: bool,
+}
 
 impl Policy {
     pub(super) fn new(operations: &[Operation]) -> Policy {
-        let ours = operations
-            .iter()
-            .map(|op| (op.path, op.method.clone(), op.permission));
-        let others = OTHER_READS.map(|(path, permission)| (path, Method::GET, permission));
+        let ours = operations.iter().map(|op| {
+            (
+                op.path,
+                op.method.clone(),
+                op.permission,
+                op.doc.has_dry_run,
+            )
+        });
+        let others = OTHER_READS.map(|(path, permission)| (path, Method::GET, permission, false));
         let mut paths: BTreeMap<_, Vec<_>> = BTreeMap::new();
-        for (path, method, permission) in ours.chain(others) {
-            paths.entry(path).or_default().push((method, permission));
+        for (path, method, permission, has_dry_run) in ours.chain(others) {
+            paths.entry(path).or_default().push(Rule {
+                method,
+                permission,
+                has_dry_run,
+            });
         }
         let mut router = matchit::Router::new();
         for (path, methods) in paths {
@@ -44,8 +59,16 @@ impl Policy {
 
     /// Returns the permission for an unversioned path, or `None` if the route isn't listed.
     pub(super) fn permission(&self, method: &Method, path: &str) -> Option<Permission> {
-        let methods = self.0.at(path).ok()?.value;
-        let found = methods.iter().find(|(listed, _)| listed == method);
-        found.map(|(_, permission)| *permission)
+        Some(self.rule(method, path)?.permission)
+    }
+
+    /// Returns true if the route for an unversioned path is allowed in a dry run.
+    pub(super) fn has_dry_run(&self, method: &Method, path: &str) -> bool {
+        self.rule(method, path).is_some_and(|rule| rule.has_dry_run)
+    }
+
+    fn rule(&self, method: &Method, path: &str) -> Option<&Rule> {
+        let rules = self.0.at(path).ok()?.value;
+        rules.iter().find(|rule| rule.method == method)
     }
 }

@@ -1,5 +1,6 @@
 //! Tests what each role may call and see.
 
+mod dry_run;
 mod sources;
 
 use std::{sync::Arc, time::Duration};
@@ -44,6 +45,7 @@ const ALLOWED: &str = "
     DVSA GET /version
     DVSA GET /waxseal/v1/openapi.json
     DVSA GET /waxseal/v1/whoami
+    DVSA POST /waxseal/v1/dry-run
     DVS GET /info
     DVS GET /events
     DVS GET /nodes

@@ -1,5 +1,6 @@
 //! The interface between the API and the cluster.
 
+pub(crate) mod dry_run;
 mod error;
 mod node;
 mod registry;

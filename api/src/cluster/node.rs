@@ -107,6 +107,12 @@ pub trait NodeControl: Send + Sync {
     fn check_native(&self, spec: &ContainerSpec) -> Result<(), String>;
     /// Creates a cluster and returns the node ID.
     async fn init(&self, request: InitRequest) -> Result<String, ClusterError>;
+    /// Runs the checks of [`NodeControl::init`], without changing anything.
+    async fn check_init(&self, request: InitRequest) -> Result<(), ClusterError>;
+    /// Runs the checks of [`NodeControl::restore`] that don't need the content.
+    async fn check_restore(&self, request: RestoreRequest) -> Result<(), ClusterError>;
+    /// Runs the checks of [`NodeControl::leave`], without changing anything.
+    async fn check_leave(&self, mode: LeaveMode) -> Result<(), ClusterError>;
     /// Restores a cluster from a backup, with this node as its only manager.
     async fn restore(&self, request: RestoreRequest) -> Result<Restored, ClusterError>;
     /// Joins a cluster.

@@ -18,7 +18,7 @@ use waxseal_cluster::{
 };
 use waxseal_sources::{FetchError, acme::Acme};
 
-use super::error::ClusterError;
+use super::{dry_run, error::ClusterError};
 
 /// A callback that borrows the state, so that a read doesn't copy it. A successful read calls it
 /// exactly once.
@@ -39,6 +39,16 @@ pub trait Store: Send + Sync {
     fn local_cluster_object(&self) -> Option<Arc<ClusterObject>>;
     /// Makes a command durable on a quorum and applies it.
     async fn propose(&self, actor: Actor, op: Op) -> Result<Applied, ClusterError>;
+    /// Waits for the work that must finish before a command, and fails if it doesn't.
+    /// [`Store::propose`] does this too. By default, a store has no such work.
+    async fn wait_until_ready_for(&self, _op: &Op) -> Result<(), ClusterError> {
+        Ok(())
+    }
+    /// Applies a command to a copy of the state, as [`Store::propose`] would to the real one.
+    ///
+    /// # Errors
+    /// Fails if the command is malformed or would be rejected.
+    fn rehearse(&self, copy: &mut State, actor: Actor, op: Op) -> Result<Applied, ClusterError>;
     /// Replaces the cluster object. If the unlock key changed, it returns only after this manager's
     /// own files are rewritten.
     async fn update_cluster(
@@ -94,14 +104,16 @@ pub trait Store: Send + Sync {
 }
 
 impl dyn Store + '_ {
-    /// Like [`Store::with_state`], but returns the result of `read`.
+    /// Like [`Store::with_state`], but returns the result of `read`, and sees a dry run's copy.
     pub(crate) async fn read<R: Send>(
         &self,
         read: impl FnOnce(&State) -> R + Send,
     ) -> Result<R, ClusterError> {
         let (mut read, mut value) = (Some(read), None);
-        self.with_state(&mut |state| value = read.take().map(|read| read(state)))
-            .await?;
+        let mut reader = |state: &State| value = read.take().map(|read| read(state));
+        if !dry_run::read(&mut reader) {
+            self.with_state(&mut reader).await?;
+        }
         Ok(value.expect("a successful read calls its `StateReader` once"))
     }
 }

@@ -5,7 +5,7 @@ use waxseal_api_types::takeover::{
     CancelRequest, Finding, FinishRequest, Finished, ObjectCounts, RecoverRequest, RunRequest,
     TakeoverPlan, TakeoverStatus,
 };
-use waxseal_cluster::objects::Actor;
+use waxseal_cluster::objects::{Actor, command::Op};
 use waxseal_takeover::convert::{self, Counts, Severity};
 
 use super::error::ClusterError;
@@ -22,16 +22,22 @@ pub trait Takeover: Send + Sync {
     async fn run(&self, request: RunRequest) -> Result<(), ClusterError>;
     /// Inspects what giving the swarm back would do, without changing it.
     async fn check_back(&self) -> Result<TakeoverPlan, ClusterError>;
-    /// Starts giving the swarm back. It waits until every manager has been asked.
-    async fn back(&self, actor: Actor) -> Result<(), ClusterError>;
+    /// Returns the command that confirms on this host that the swarm goes back. The move waits until
+    /// every manager has confirmed.
+    async fn confirmation(&self) -> Result<Op, ClusterError>;
     /// Withdraws this host from a move that is still waiting.
     async fn cancel(&self, actor: Actor, request: CancelRequest) -> Result<(), ClusterError>;
     /// Inspects what continuing without these managers would do, without changing anything.
     async fn check_recover(&self, lost: Vec<String>) -> Result<TakeoverPlan, ClusterError>;
     /// Removes managers whose hosts are permanently lost, so that the move can continue.
     async fn recover(&self, actor: Actor, request: RecoverRequest) -> Result<(), ClusterError>;
-    /// Closes the way back, if it is still open, and deletes leftover directories on request.
-    async fn finish(&self, actor: Actor, request: FinishRequest) -> Result<Finished, ClusterError>;
+    /// Returns the result of finishing, and the command that closes the way back if it's still open.
+    async fn plan_finish(
+        &self,
+        request: &FinishRequest,
+    ) -> Result<(Finished, Option<Op>), ClusterError>;
+    /// Deletes this host's leftover directories.
+    async fn wipe(&self) -> Result<(), ClusterError>;
 }
 
 /// Builds a plan that lists a conversion's findings by severity.

@@ -12,6 +12,7 @@ use waxseal_cluster::{
 };
 
 use crate::{
+    cluster::dry_run,
     health::status_message,
     http::{
         error::{ApiError, found},
@@ -46,19 +47,19 @@ pub(crate) fn routes() -> Routes {
         .get(
             "/nodes/{id}",
             Permission::ReadNodes,
-            doc("Inspect a node").returns::<docker::Node>(),
+            doc("Inspect a node").dry_run().returns::<docker::Node>(),
             inspect,
         )
         .delete(
             "/nodes/{id}",
             Permission::Admin,
-            doc("Remove a node").query(&["force"]).empty(),
+            doc("Remove a node").dry_run().query(&["force"]).empty(),
             remove,
         )
         .post(
             "/nodes/{id}/update",
             Permission::Admin,
-            doc("Update a node").query(&["version"]).empty(),
+            doc("Update a node").dry_run().query(&["version"]).empty(),
             update,
         )
 }
@@ -150,7 +151,7 @@ async fn update(
     };
     let current = |state: &ClusterState, read| state.node_version_to_replace(&node.id, read);
     api.replace_spec(actor, read, current, op).await?;
-    if is_promotion {
+    if is_promotion && !dry_run::is_active() {
         api.node
             .wait_until_unlockable(Some(node.id.clone()))
             .await?;

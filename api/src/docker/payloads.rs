@@ -52,7 +52,7 @@ pub(crate) fn routes() -> Routes {
         .post(
             "/secrets/create",
             Permission::Deploy,
-            doc("Create a secret").creates::<IdResponse>(),
+            doc("Create a secret").dry_run().creates::<IdResponse>(),
             create::<Secret>,
         )
         .get(
@@ -64,7 +64,7 @@ pub(crate) fn routes() -> Routes {
         .delete(
             "/secrets/{id}",
             Permission::Deploy,
-            doc("Remove a secret").no_content(),
+            doc("Remove a secret").dry_run().no_content(),
             remove::<Secret>,
         )
         .post(
@@ -86,7 +86,7 @@ pub(crate) fn routes() -> Routes {
         .post(
             "/configs/create",
             Permission::Deploy,
-            doc("Create a config").creates::<IdResponse>(),
+            doc("Create a config").dry_run().creates::<IdResponse>(),
             create::<Config>,
         )
         .get(
@@ -98,7 +98,7 @@ pub(crate) fn routes() -> Routes {
         .delete(
             "/configs/{id}",
             Permission::Deploy,
-            doc("Remove a config").no_content(),
+            doc("Remove a config").dry_run().no_content(),
             remove::<Config>,
         )
         .post(

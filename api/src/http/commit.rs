@@ -10,7 +10,7 @@ use std::cell::Cell;
 use http::StatusCode;
 use waxseal_cluster::Applied;
 
-use crate::http::error::ApiError;
+use crate::{cluster::dry_run, http::error::ApiError};
 
 tokio::task_local! {
     /// The state version after the last change that the current request committed.
@@ -30,8 +30,10 @@ pub(super) fn version() -> Option<u64> {
 /// Records the outcome of a proposal.
 pub(super) fn record(outcome: Result<Applied, ApiError>) -> Result<Applied, ApiError> {
     let applied = outcome.map_err(proposal_error)?;
-    // This fails outside of a request, where there is nothing to track.
-    let _ = COMMITTED.try_with(|committed| committed.set(Some(applied.version)));
+    if !dry_run::is_active() {
+        // This fails outside of a request, where there is nothing to track.
+        let _ = COMMITTED.try_with(|committed| committed.set(Some(applied.version)));
+    }
     Ok(applied)
 }
 

@@ -57,6 +57,8 @@ pub(crate) struct Doc {
     pub(crate) media_type: Option<&'static str>,
     /// Schema of a JSON response.
     pub(crate) response: Option<DeriveSchema>,
+    /// See [`Doc::dry_run`].
+    pub(crate) has_dry_run: bool,
 }
 
 /// The inputs that a handler reads from a request.
@@ -78,10 +80,18 @@ pub(crate) const fn doc(summary: &'static str) -> Doc {
         success: StatusCode::OK,
         media_type: Some("application/json"),
         response: None,
+        has_dry_run: false,
     }
 }
 
 impl Doc {
+    /// Allows the route in a [dry run](crate::cluster::dry_run), which isn't audited. During one,
+    /// the handler must have no effect other than its commands, and must not reveal a credential.
+    pub(crate) const fn dry_run(mut self) -> Doc {
+        self.has_dry_run = true;
+        self
+    }
+
     pub(crate) const fn query(mut self, names: &'static [&'static str]) -> Doc {
         self.query = names;
         self

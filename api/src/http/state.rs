@@ -10,15 +10,18 @@ use bytes::Bytes;
 use futures::FutureExt;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit, watch};
+pub(crate) use waxseal_api_types::MAX_BODY_BYTES;
 use waxseal_cluster::{
     Applied, Lookup, Refusal, State, Watchlist,
     access::{Owned, Scope},
-    objects::{Actor, Cluster as ClusterObject, command::Op},
+    objects::{Actor, Cluster as ClusterObject, UpdateCluster, command::Op},
 };
 
 use crate::{
     access::limits::{self, StreamKind, StreamLimit},
-    cluster::{Cluster, ClusterError, NodeControl, Registry, StateReader, Store, Takeover},
+    cluster::{
+        Cluster, ClusterError, NodeControl, Registry, StateReader, Store, Takeover, dry_run,
+    },
     http::{
         commit,
         error::{ApiError, Code, found, found_visible},
@@ -28,9 +31,6 @@ use crate::{
     },
 };
 
-/// Maximum request body size. The CLI sends up to twice the config size limit, which is 2.7 MB in
-/// base64, and leaves it to the daemon to reject oversized data.
-pub(crate) const MAX_BODY_BYTES: usize = 4 << 20;
 /// Bodies up to this size don't count toward the budget.
 const SMALL_BODY_BYTES: usize = 64 << 10;
 /// Total budget for the larger bodies of all concurrent requests, in KiB.
@@ -131,7 +131,9 @@ impl Api {
 
     /// The non-generic part of [`Api::read`].
     async fn with_state(&self, read: StateReader<'_>) -> Result<(), ApiError> {
-        if commit::version().is_some_and(|version| self.store.with_applied_state(version, read)) {
+        if dry_run::read(read)
+            || commit::version().is_some_and(|version| self.store.with_applied_state(version, read))
+        {
             return Ok(());
         }
         let reading = with_timeout(self.store.with_state(read), READ_TIMED_OUT);
@@ -200,6 +202,10 @@ impl Api {
 
     /// Proposes a command. A long audit record counts as several toward the client's rate limit.
     async fn propose_metered(&self, actor: Actor, op: Op) -> Result<Applied, ClusterError> {
+        if dry_run::is_active() {
+            // Boxed, so that the futures of real changes stay small.
+            return Box::pin(dry_run::propose(&*self.store, actor, op)).await;
+        }
         let mut extra = 0;
         if limits::is_metered() {
             extra = self.store.read(|state| state.extra_records(&op)).await?;
@@ -217,8 +223,25 @@ impl Api {
         cluster: ClusterObject,
         expected_version: u64,
     ) -> Result<(), ApiError> {
-        let updating = self.store.update_cluster(actor, cluster, expected_version);
+        let updating = self.update_cluster_untracked(actor, cluster, expected_version);
         commit::record(updating.await.map_err(ApiError::from)).map(drop)
+    }
+
+    /// Like [`Api::update_cluster`], for a caller that explains a partial change itself.
+    pub(crate) async fn update_cluster_untracked(
+        &self,
+        actor: Actor,
+        cluster: ClusterObject,
+        expected_version: u64,
+    ) -> Result<Applied, ClusterError> {
+        if !dry_run::is_active() {
+            return (self.store.update_cluster(actor, cluster, expected_version)).await;
+        }
+        let op = Op::UpdateCluster(Box::new(UpdateCluster {
+            cluster: Some(cluster),
+            expected_version,
+        }));
+        Box::pin(dry_run::propose(&*self.store, actor, op)).await
     }
 
     /// Replaces the spec of an object that the client read at version `read`, unless the spec has

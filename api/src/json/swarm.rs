@@ -98,6 +98,18 @@ impl<'a> Swarm<'a> {
             ..Swarm::without_tokens(cluster, now)
         }
     }
+
+    /// Converts the cluster for `GET /swarm` in a dry run.
+    pub(crate) fn with_empty_tokens(
+        cluster: &'a objects::Cluster,
+        now: OffsetDateTime,
+    ) -> Swarm<'a> {
+        let (worker, manager) = ("", "");
+        Swarm {
+            join_tokens: Some(JoinTokens { worker, manager }),
+            ..Swarm::without_tokens(cluster, now)
+        }
+    }
 }
 
 /// The root that nodes trust, and the issuer of their certificates.

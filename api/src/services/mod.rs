@@ -81,7 +81,7 @@ pub(crate) fn routes() -> Routes {
         .delete(
             "/services/{id}",
             Permission::Deploy,
-            doc("Remove a service").empty(),
+            doc("Remove a service").dry_run().empty(),
             remove,
         )
         .post(

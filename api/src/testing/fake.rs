@@ -249,11 +249,7 @@ impl FakeCluster {
         inner.ticks += 1;
         let time = inner.time();
         inner.actors.push(actor.clone());
-        let mut command = Command::new(actor, timestamp(time), op);
-        let Ok(()) = command.add_random_bytes(|bytes| {
-            bytes.fill(inner.ticks as u8);
-            Ok::<_, !>(())
-        });
+        let command = inner.command(actor, op);
         let applied = inner.state.apply(command)?;
         if std::mem::take(&mut inner.loses_leader) {
             inner.refuse = Some(|| ClusterError::NoLeader);
@@ -308,6 +304,15 @@ impl FakeCluster {
 }
 
 impl Inner {
+    fn command(&self, actor: Actor, op: Op) -> Command {
+        let mut command = Command::new(actor, timestamp(self.time()), op);
+        let Ok(()) = command.add_random_bytes(|bytes| {
+            bytes.fill(self.ticks as u8);
+            Ok::<_, !>(())
+        });
+        command
+    }
+
     /// Returns the current time, which advances with each command.
     fn time(&self) -> OffsetDateTime {
         OffsetDateTime::from_unix_timestamp(START + self.ticks).unwrap()
@@ -580,6 +585,18 @@ impl NodeControl for FakeCluster {
         Ok(node_id)
     }
 
+    async fn check_init(&self, _: InitRequest) -> Result<(), ClusterError> {
+        Ok(())
+    }
+
+    async fn check_restore(&self, _: RestoreRequest) -> Result<(), ClusterError> {
+        Ok(())
+    }
+
+    async fn check_leave(&self, _: LeaveMode) -> Result<(), ClusterError> {
+        Ok(())
+    }
+
     async fn restore(&self, _: RestoreRequest) -> Result<Restored, ClusterError> {
         Err(ClusterError::Internal("no daemon is available".to_owned()))
     }
@@ -677,6 +694,10 @@ impl Store for FakeCluster {
     async fn propose(&self, actor: Actor, op: Op) -> Result<Applied, ClusterError> {
         self.check_manager()?;
         self.apply(actor, op)
+    }
+
+    fn rehearse(&self, copy: &mut State, actor: Actor, op: Op) -> Result<Applied, ClusterError> {
+        Ok(copy.apply(self.lock().command(actor, op))?)
     }
 
     async fn update_cluster(

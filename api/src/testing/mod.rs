@@ -12,4 +12,4 @@ mod world;
 
 pub(crate) use described::compare;
 pub(crate) use fake::{FakeCluster, plain_init};
-pub(crate) use replay::Client;
+pub(crate) use replay::{Client, Reply};

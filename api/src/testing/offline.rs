@@ -5,7 +5,11 @@ use waxseal_api_types::takeover::{
     TakeoverStatus,
 };
 use waxseal_async_impl::async_impl;
-use waxseal_cluster::{ImageReference, access::LocalRegistries, objects::Actor};
+use waxseal_cluster::{
+    ImageReference,
+    access::LocalRegistries,
+    objects::{Actor, command::Op},
+};
 
 use super::FakeCluster;
 use crate::cluster::{
@@ -73,7 +77,7 @@ impl Takeover for FakeCluster {
         Err(no_engine())
     }
 
-    async fn back(&self, _: Actor) -> Result<(), ClusterError> {
+    async fn confirmation(&self) -> Result<Op, ClusterError> {
         Err(no_engine())
     }
 
@@ -89,7 +93,11 @@ impl Takeover for FakeCluster {
         Err(no_engine())
     }
 
-    async fn finish(&self, _: Actor, _: FinishRequest) -> Result<Finished, ClusterError> {
+    async fn plan_finish(&self, _: &FinishRequest) -> Result<(Finished, Option<Op>), ClusterError> {
+        Err(no_engine())
+    }
+
+    async fn wipe(&self) -> Result<(), ClusterError> {
         Err(no_engine())
     }
 }

@@ -40,7 +40,7 @@ use waxseal_cluster::{
 use zeroize::Zeroizing;
 
 use crate::{
-    cluster::{ClusterError, RestoreRequest, RestoreSource},
+    cluster::{ClusterError, RestoreRequest, RestoreSource, dry_run},
     http::{
         error::{ApiError, Problem},
         extract::{Caller, Json, Params},
@@ -71,6 +71,7 @@ pub(crate) fn routes() -> Routes {
             "/waxseal/v1/backup",
             Permission::Audited("backup.create"),
             doc("Back up the cluster, encrypted for the given recipients")
+                .dry_run()
                 .media_type("application/octet-stream"),
             create,
         )
@@ -163,6 +164,9 @@ async fn create(
         .as_ref()
         .ok_or(ClusterError::NotInSwarm)
         .map_err(ApiError::from)?;
+    if dry_run::is_active() {
+        return Ok(respond::empty(StatusCode::OK));
+    }
     let sealed = sealed_header(mark, recipients);
     scrub_stack();
     let (header, key, salt) = sealed?;

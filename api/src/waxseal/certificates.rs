@@ -63,7 +63,7 @@ pub(crate) fn routes() -> Routes {
         .post(
             "/waxseal/v1/certificates/revoke",
             Permission::Admin,
-            doc("Revoke certificates").returns::<Revocation>(),
+            doc("Revoke certificates").dry_run().returns::<Revocation>(),
             revoke,
         )
         .get(

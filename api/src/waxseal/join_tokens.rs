@@ -38,7 +38,7 @@ pub(crate) fn routes() -> Routes {
         .get(
             "/waxseal/v1/join-tokens",
             Permission::Admin,
-            doc("List join tokens").lists::<JoinToken>(),
+            doc("List join tokens").dry_run().lists::<JoinToken>(),
             list,
         )
         .post(
@@ -50,7 +50,7 @@ pub(crate) fn routes() -> Routes {
         .delete(
             "/waxseal/v1/join-tokens/{id}",
             Permission::Admin,
-            doc("Revoke a join token").no_content(),
+            doc("Revoke a join token").dry_run().no_content(),
             revoke,
         )
 }

@@ -33,6 +33,7 @@ pub(crate) fn routes() -> Routes {
             "/waxseal/v1/keys",
             Permission::Admin,
             doc("Show which of the cluster's keys still have to be replaced")
+                .dry_run()
                 .query(&["compromised"])
                 .returns::<ClusterKeys>(),
             inspect,
@@ -40,7 +41,9 @@ pub(crate) fn routes() -> Routes {
         .post(
             "/waxseal/v1/keys/retire",
             Permission::Admin,
-            doc("Mark all keys as due, unless an earlier rotation is unfinished").no_content(),
+            doc("Mark all keys as due, unless an earlier rotation is unfinished")
+                .dry_run()
+                .no_content(),
             retire,
         )
         .post(

@@ -27,7 +27,9 @@ pub(crate) fn routes() -> Routes {
         .post(
             "/waxseal/v1/native-tasks",
             Permission::Admin,
-            doc("Set the cluster-wide limit on native tasks").no_content(),
+            doc("Set the cluster-wide limit on native tasks")
+                .dry_run()
+                .no_content(),
             update,
         )
 }

@@ -35,6 +35,7 @@ pub(crate) fn routes() -> Routes {
             "/waxseal/v1/networks/keys/rotate",
             Permission::Admin,
             doc("Rotate the keys that engines use for overlay networks")
+                .dry_run()
                 .query(&["all"])
                 .returns::<NetworkKeyRotation>(),
             rotate,

@@ -66,6 +66,7 @@ pub(crate) fn routes() -> Routes {
             "/waxseal/v1/returns",
             Permission::Admin,
             doc("List nodes that are waiting to rejoin or may have been cloned")
+                .dry_run()
                 .returns::<Returns>(),
             list,
         )
@@ -78,13 +79,16 @@ pub(crate) fn routes() -> Routes {
         .post(
             "/waxseal/v1/nodes/{id}/approve",
             Permission::Admin,
-            doc("Approve a node that is waiting to rejoin").returns::<Approval>(),
+            doc("Approve a node that is waiting to rejoin")
+                .dry_run()
+                .returns::<Approval>(),
             approve,
         )
         .post(
             "/waxseal/v1/returns/approve-restored",
             Permission::Admin,
             doc("Approve all nodes that await approval after a restore or another recovery")
+                .dry_run()
                 .returns::<Approvals>(),
             approve_restored,
         )

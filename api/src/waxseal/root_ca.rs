@@ -53,7 +53,7 @@ pub(crate) fn routes() -> Routes {
         .post(
             "/waxseal/v1/ca/rotate",
             Permission::Admin,
-            doc("Rotate the root certificate").accepts(),
+            doc("Rotate the root certificate").dry_run().accepts(),
             rotate,
         )
         .post(
@@ -65,7 +65,7 @@ pub(crate) fn routes() -> Routes {
         .post(
             "/waxseal/v1/ca/abort",
             Permission::Admin,
-            doc("Abort the root rotation").accepts(),
+            doc("Abort the root rotation").dry_run().accepts(),
             abort,
         )
 }

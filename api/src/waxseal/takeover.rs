@@ -15,7 +15,7 @@ use waxseal_api_types::{
 
 use super::backup::{file_key, split_options, start_cluster};
 use crate::{
-    cluster::{RestoreRequest, RestoreSource, StockManager},
+    cluster::{RestoreRequest, RestoreSource, StockManager, dry_run},
     http::{
         error::{ApiError, Problem},
         extract::{Caller, Json, Params},
@@ -55,7 +55,9 @@ pub(crate) fn routes() -> Routes {
         .post(
             "/waxseal/v1/takeover/back",
             Permission::Audited("takeover.back"),
-            doc("Confirm on this host that the swarm goes back to Docker").accepts(),
+            doc("Confirm on this host that the swarm goes back to Docker")
+                .dry_run()
+                .accepts(),
             back,
         )
         .post(
@@ -81,13 +83,17 @@ pub(crate) fn routes() -> Routes {
         .post(
             "/waxseal/v1/takeover/finish",
             Permission::Audited("takeover.finish"),
-            doc("Close the way back to Docker").returns::<Finished>(),
+            doc("Close the way back to Docker")
+                .dry_run()
+                .returns::<Finished>(),
             finish,
         )
         .post(
             "/waxseal/v1/takeover/import",
             Permission::Audited("takeover.import"),
-            doc("Start a cluster from a stopped Docker manager's state").returns::<Restored>(),
+            doc("Start a cluster from a stopped Docker manager's state")
+                .dry_run()
+                .returns::<Restored>(),
             import,
         )
 }
@@ -116,7 +122,8 @@ async fn check_back(State(api): State<ApiState>) -> Result<Response, Problem> {
 }
 
 async fn back(State(api): State<ApiState>, Caller(actor): Caller) -> Result<Response, Problem> {
-    api.takeover.back(actor).await.map_err(ApiError::from)?;
+    let op = api.takeover.confirmation().await.map_err(ApiError::from)?;
+    api.propose(actor, op).await?;
     Ok(respond::empty(StatusCode::ACCEPTED))
 }
 
@@ -151,8 +158,15 @@ async fn finish(
     Caller(actor): Caller,
     Json(body): Json<FinishRequest>,
 ) -> Result<Response, Problem> {
-    let finished = api.takeover.finish(actor, body).await;
-    Ok(respond::ok(&finished.map_err(ApiError::from)?)?)
+    let plan = api.takeover.plan_finish(&body).await;
+    let (finished, op) = plan.map_err(ApiError::from)?;
+    if let Some(op) = op {
+        api.propose(actor, op).await?;
+    }
+    if body.wipe && !dry_run::is_active() {
+        api.takeover.wipe().await.map_err(ApiError::from)?;
+    }
+    Ok(respond::ok(&finished)?)
 }
 
 async fn import(State(api): State<ApiState>, request: Request<Body>) -> Result<Response, Problem> {
@@ -168,5 +182,9 @@ async fn import(State(api): State<ApiState>, request: Request<Body>) -> Result<R
         file_key: file_key(&options.file_key)?,
         content,
     };
+    if dry_run::is_active() {
+        (api.node.check_restore(request).await).map_err(ApiError::from)?;
+        return Ok(respond::ok(&Restored::default())?);
+    }
     start_cluster(&api, request).await
 }

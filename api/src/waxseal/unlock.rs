@@ -88,7 +88,9 @@ pub(crate) fn routes() -> Routes {
         .post(
             "/waxseal/v1/autolock/dismiss",
             Permission::Admin,
-            doc("End the warning that autolock was turned off").no_content(),
+            doc("End the warning that autolock was turned off")
+                .dry_run()
+                .no_content(),
             dismiss,
         )
 }

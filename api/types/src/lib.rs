@@ -24,6 +24,7 @@ pub mod backup;
 pub mod ca;
 pub mod certificates;
 pub mod docker;
+pub mod dry_run;
 pub mod findings;
 pub mod join_tokens;
 pub mod managers;
@@ -44,6 +45,10 @@ pub use reason::ErrorReason;
 pub use values::{Base64, Concealed, DateTime, LINE_ENDS};
 pub use vocabulary::{UnknownValue, check_vocabulary};
 pub use warning::{Warning, WarningCode};
+
+/// Maximum request body size. The CLI sends up to twice the config size limit, which is 2.7 MB in
+/// base64, and leaves it to the daemon to reject oversized data.
+pub const MAX_BODY_BYTES: usize = 4 << 20;
 
 /// The body of an error response: a problem document (RFC 9457).
 #[derive(Clone, Debug, Default, serde::Serialize, serde::Deserialize, schemars::JsonSchema)]

@@ -161,7 +161,7 @@ impl Daemon {
         Ok(node_id)
     }
 
-    fn current_addresses(&self) -> Result<(Addresses, Host), ClusterError> {
+    pub(super) fn current_addresses(&self) -> Result<(Addresses, Host), ClusterError> {
         if let Some(local) = &self.view().local_manager {
             return Ok((local.addresses.get(), local.host()?));
         }
@@ -172,7 +172,7 @@ impl Daemon {
     }
 
     /// Returns the addresses after `change`, or an error if this node couldn't use them.
-    fn plan_addresses(
+    pub(super) fn plan_addresses(
         &self,
         old: &Addresses,
         change: &AddressChange,

@@ -44,6 +44,7 @@ use zeroize::Zeroizing;
 use super::{
     Control, Daemon,
     demotion::{check_demotions, demoted_by},
+    init,
     status::{expiry::node_expiration, host::with_live_config},
     takeover::check_takeover_quorum,
 };
@@ -266,6 +267,19 @@ impl NodeControl for DaemonCluster {
         .await
     }
 
+    async fn check_init(&self, request: InitRequest) -> Result<(), ClusterError> {
+        self.0.check_create(request).await
+    }
+
+    async fn check_restore(&self, request: RestoreRequest) -> Result<(), ClusterError> {
+        let control = self.0.control.lock().await;
+        init::check_bind(&self.0.plan_restore(&control, &request)?)
+    }
+
+    async fn check_leave(&self, mode: LeaveMode) -> Result<(), ClusterError> {
+        self.0.check_leave(mode).await
+    }
+
     async fn restore(&self, request: RestoreRequest) -> Result<Restored, ClusterError> {
         let restoring = detached(&self.0, async move |daemon| {
             let restored = daemon.restore(request).await?;
@@ -367,14 +381,23 @@ impl Store for DaemonCluster {
         {
             manager.node_id().clone_into(&mut client.node_id);
         }
-        check_takeover_quorum(&manager, &op, self.0.now()).await?;
-        check_demotions(&manager, &op).await?;
+        self.wait_until_ready_for(&op).await?;
         let demoted = manager.read(|state| demoted_by(state, &op));
         let applied = manager.propose(actor, op).await.map_err(cluster_error)?;
         if let Some(node_id) = demoted {
             self.0.wait_for_demotion(&manager, &node_id).await?;
         }
         Ok(applied)
+    }
+
+    async fn wait_until_ready_for(&self, op: &Op) -> Result<(), ClusterError> {
+        let manager = self.0.manager()?;
+        check_takeover_quorum(&manager, op, self.0.now()).await?;
+        check_demotions(&manager, op).await
+    }
+
+    fn rehearse(&self, copy: &mut State, actor: Actor, op: Op) -> Result<Applied, ClusterError> {
+        (self.0.manager()?.rehearse(copy, actor, op)).map_err(cluster_error)
     }
 
     async fn update_cluster(

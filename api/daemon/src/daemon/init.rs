@@ -17,13 +17,13 @@ use waxseal_cluster::{
     },
     random_id, timestamp,
 };
-use waxseal_manager::{NewCluster, Start};
+use waxseal_manager::{NewCluster, Start, StartError};
 use zeroize::Zeroize;
 
 use crate::{
     address::{AddressError, Addresses},
     context::DaemonContext,
-    error::{AnyError, internal},
+    error::{AnyError, MemberError, internal},
     files::{
         keys::{Keys, new_raft_keys},
         node_file::{NodeFile, Phase},
@@ -36,6 +36,22 @@ use crate::{
 pub(crate) struct InitPlan {
     addresses: Addresses,
     request: InitRequest,
+}
+
+impl InitPlan {
+    /// Tries the steps of [`create_cluster`] that depend on the request and leave no trace.
+    pub(crate) fn check(&self, context: &DaemonContext) -> Result<(), ClusterError> {
+        authority(&self.request, context.clock.now())?;
+        check_bind(&self.addresses)
+    }
+}
+
+/// Opens and closes the port that a first manager would listen on.
+pub(crate) fn check_bind(addresses: &Addresses) -> Result<(), ClusterError> {
+    let address = addresses.listen().ok_or(MemberError::NoAddress)?;
+    let listener = waxseal_wire::listen(address);
+    listener.map_err(|source| MemberError::from(StartError::Listen { address, source }))?;
+    Ok(())
 }
 
 /// Validates the addresses before anything is created.

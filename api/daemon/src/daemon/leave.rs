@@ -74,45 +74,23 @@ impl Daemon {
         let is_withdrawn = force && self.withdraw_vote(is_repeated, &mut rejected_at).await?;
         let mut control = self.control.lock().await;
         let mut is_joining = false;
-        match &*control {
-            Control::Inactive => return Err(ClusterError::NotInSwarm),
-            _ if self.is_moving() => {
-                return Err(ClusterError::LeaveRefused(self.view().error.clone()));
-            }
-            Control::Locked { .. } if !force => {
-                return Err(ClusterError::LeaveRefused(LEAVE_LOCKED.to_owned()));
-            }
-            Control::Member(member) if member.local_manager.is_manager() && !force => {
-                if self.local_node().is_rejected() {
-                    return Err(ClusterError::LeaveRefused(REJECTED.to_owned()));
+        self.check_state_for_leave(&control, force)?;
+        if let Control::Member(member) = &*control
+            && !is_withdrawn
+        {
+            let file = self.context.storage.node_file();
+            is_joining = file.is_ok_and(|file| file.phase() == Phase::JoiningRaft);
+            if let Some(manager) = member.local_manager.manager() {
+                demote_before_leaving(&manager, &member.node_file.node_id).await;
+                // Check this afterward, because the other managers may be leaving too.
+                if mode != LeaveMode::DiscardUnsaved {
+                    check_unsaved_values(&manager).await?;
                 }
-                return Err(manager_leave_error(
-                    member.local_manager.manager().as_deref(),
-                ));
-            }
-            Control::Member(member) if !force && member.agent.may_have_only_copy() => {
-                return Err(ClusterError::LeaveRefused(KEEPS_VALUES.to_owned()));
-            }
-            Control::Error if !force && *self.view().state_copy() != StateCopy::None => {
-                let refused = failed_manager_leave_error(&self.view().error);
-                return Err(refused);
-            }
-            Control::Member(member) if !is_withdrawn => {
-                let file = self.context.storage.node_file();
-                is_joining = file.is_ok_and(|file| file.phase() == Phase::JoiningRaft);
-                if let Some(manager) = member.local_manager.manager() {
-                    demote_before_leaving(&manager, &member.node_file.node_id).await;
-                    // Check this afterward, because the other managers may be leaving too.
-                    if mode != LeaveMode::DiscardUnsaved {
-                        check_unsaved_values(&manager).await?;
-                    }
-                    if !is_repeated && is_handing_over(&manager) {
-                        *rejected_at = Some(Instant::now());
-                        return Err(ClusterError::LeaveRefused(HANDING_OVER.to_owned()));
-                    }
+                if !is_repeated && is_handing_over(&manager) {
+                    *rejected_at = Some(Instant::now());
+                    return Err(ClusterError::LeaveRefused(HANDING_OVER.to_owned()));
                 }
             }
-            _ => {}
         }
         // Remove the membership marker, so that the next start doesn't report the files as lost.
         let noted = self.context.storage.root.record_role(None);
@@ -151,6 +129,44 @@ impl Daemon {
         self.context.storage.root.clear_swarm().map_err(|error| {
             ClusterError::Internal(format!("failed to remove the cluster's files: {error}"))
         })
+    }
+
+    /// Runs the checks of [`Daemon::leave_cluster`] that don't depend on this node's demotion.
+    pub(crate) async fn check_leave(&self, mode: LeaveMode) -> Result<(), ClusterError> {
+        let force = mode != LeaveMode::Plain;
+        if !force {
+            self.wait_for_role_change().await;
+        }
+        self.check_state_for_leave(&*self.control.lock().await, force)?;
+        match self.view().manager() {
+            Some(manager) if mode != LeaveMode::DiscardUnsaved => {
+                check_unsaved_values(&manager).await
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn check_state_for_leave(&self, control: &Control, force: bool) -> Result<(), ClusterError> {
+        let refused = |text: &str| Err(ClusterError::LeaveRefused(text.to_owned()));
+        match control {
+            Control::Inactive => Err(ClusterError::NotInSwarm),
+            _ if self.is_moving() => refused(&self.view().error),
+            _ if force => Ok(()),
+            Control::Locked { .. } => refused(LEAVE_LOCKED),
+            Control::Member(member) if member.local_manager.is_manager() => {
+                if self.local_node().is_rejected() {
+                    return refused(REJECTED);
+                }
+                Err(manager_leave_error(
+                    member.local_manager.manager().as_deref(),
+                ))
+            }
+            Control::Member(member) if member.agent.may_have_only_copy() => refused(KEEPS_VALUES),
+            Control::Error if *self.view().state_copy() != StateCopy::None => {
+                Err(failed_manager_leave_error(&self.view().error))
+            }
+            _ => Ok(()),
+        }
     }
 
     /// If the daemon is interrupted after this, the next start completes the removal.

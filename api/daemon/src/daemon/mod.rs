@@ -205,22 +205,11 @@ impl Daemon {
         request: waxseal_api::InitRequest,
     ) -> Result<String, ClusterError> {
         let mut control = self.control.lock().await;
-        match *control {
-            Control::Inactive => {}
-            Control::Member(ref mut member)
-                if request.force_new_cluster && member.local_manager.is_manager() =>
-            {
-                let change = addresses::forced_change(&request);
-                return self.force_new_cluster(member, &change).await;
-            }
-            Control::Locked { .. } if request.force_new_cluster => {
-                return Err(ClusterError::Locked);
-            }
-            Control::Error if let Some(error) = self.view().not_running() => return Err(error),
-            _ if request.force_new_cluster => return Err(ClusterError::NotManager),
-            _ => return Err(ClusterError::AlreadyInSwarm),
+        self.check_state_for_init(&control, request.force_new_cluster)?;
+        if let Control::Member(member) = &mut *control {
+            let change = addresses::forced_change(&request);
+            return self.force_new_cluster(member, &change).await;
         }
-        self.ensure_no_cluster_state()?;
         let plan = init::plan(&self.context, request)?;
         self.publish_transition(LocalNodeEvent::Begin);
         let started = init::create_cluster(&self.context, plan).await;
@@ -230,12 +219,53 @@ impl Daemon {
         Ok(node_id)
     }
 
+    /// Runs the checks of [`Daemon::create`], without changing anything.
+    pub(crate) async fn check_create(
+        &self,
+        request: waxseal_api::InitRequest,
+    ) -> Result<(), ClusterError> {
+        let control = self.control.lock().await;
+        self.check_state_for_init(&control, request.force_new_cluster)?;
+        if matches!(*control, Control::Member(_)) {
+            let (old, host) = self.current_addresses()?;
+            let change = addresses::forced_change(&request);
+            return self.plan_addresses(&old, &change, &host).map(drop);
+        }
+        init::plan(&self.context, request)?.check(&self.context)
+    }
+
+    /// Accepts a node without a cluster, or a manager that forces a new one.
+    fn check_state_for_init(&self, control: &Control, force: bool) -> Result<(), ClusterError> {
+        match control {
+            Control::Inactive => self.ensure_no_cluster_state(),
+            Control::Member(member) if force && member.local_manager.is_manager() => Ok(()),
+            Control::Locked { .. } if force => Err(ClusterError::Locked),
+            Control::Error if let Some(error) = self.view().not_running() => Err(error),
+            _ if force => Err(ClusterError::NotManager),
+            _ => Err(ClusterError::AlreadyInSwarm),
+        }
+    }
+
     /// Restores a cluster from a backup, with this node as its only manager.
     pub(crate) async fn restore(
         self: &Arc<Daemon>,
         request: RestoreRequest,
     ) -> Result<Restored, ClusterError> {
         let mut control = self.control.lock().await;
+        let addresses = self.plan_restore(&control, &request)?;
+        self.publish_transition(LocalNodeEvent::Begin);
+        let started = restore_cluster(&self.context, addresses, request).await;
+        let (member, restored) = started.inspect_err(|_| self.reset_to_inactive())?;
+        self.enter_member_state(&mut control, member);
+        Ok(restored)
+    }
+
+    /// Returns the addresses for a restore, or an error if this node can't start one.
+    fn plan_restore(
+        &self,
+        control: &Control,
+        request: &RestoreRequest,
+    ) -> Result<Addresses, ClusterError> {
         if !matches!(*control, Control::Inactive) {
             return Err(ClusterError::AlreadyInSwarm);
         }
@@ -251,11 +281,7 @@ impl Daemon {
         if matches!(request.source, RestoreSource::Backup { .. }) {
             addresses.check_port(None)?;
         }
-        self.publish_transition(LocalNodeEvent::Begin);
-        let started = restore_cluster(&self.context, addresses, request).await;
-        let (member, restored) = started.inspect_err(|_| self.reset_to_inactive())?;
-        self.enter_member_state(&mut control, member);
-        Ok(restored)
+        Ok(addresses)
     }
 
     /// Fails if cluster state appeared after the daemon started, such as from a disk mounted late

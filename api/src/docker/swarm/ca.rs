@@ -12,6 +12,7 @@ use waxseal_cluster::{
 
 use super::signer::{CrossSignature, Signers};
 use crate::{
+    cluster::dry_run,
     http::{
         error::{ApiError, Code},
         state::ApiState,
@@ -42,7 +43,12 @@ pub(crate) async fn change_root(
     wanted: &RequestedCa,
     request: Request,
 ) -> Result<(), ApiError> {
-    if let Some(change) = plan_change(api, cluster, wanted, request, Mode::Apply).await? {
+    let mode = if dry_run::is_active() {
+        Mode::Preview
+    } else {
+        Mode::Apply
+    };
+    if let Some(change) = plan_change(api, cluster, wanted, request, mode).await? {
         *cluster = change.outcome?;
         cluster.root_ca.get_or_insert_default().last_forced_rotation = wanted.forced();
     }

@@ -17,7 +17,7 @@ use super::{
     update::{Rotate, with_settings},
 };
 use crate::{
-    cluster::{ClusterError, InitRequest},
+    cluster::{ClusterError, InitRequest, dry_run},
     http::{error::ApiError, state::ApiState},
     json::swarm::{InitBody, Spec},
 };
@@ -78,6 +78,14 @@ impl ForcedSettings {
         })
     }
 
+    /// Applies the settings in a dry run. This needs no leader, because the real request elects one.
+    pub(super) async fn rehearse(&self, api: &ApiState, actor: &Actor) -> Result<(), ApiError> {
+        dry_run::copy_own_state(&*api.store);
+        self.update_cluster(api, actor).await?;
+        self.update_node(api, actor, &api.node.local().node_id)
+            .await
+    }
+
     /// Returns the new settings and the requested root, or `None` if nothing changes.
     fn merged(
         &self,
@@ -110,7 +118,10 @@ impl ForcedSettings {
             };
             let new = with_settings(api, &old, spec, &root, Rotate::default()).await?;
             let version = version_of(old.meta.as_ref());
-            match api.store.update_cluster(actor.clone(), new, version).await {
+            match api
+                .update_cluster_untracked(actor.clone(), new, version)
+                .await
+            {
                 Err(ClusterError::Refused(Refusal::Stale)) => {}
                 outcome => return Ok(outcome.map(drop)?),
             }

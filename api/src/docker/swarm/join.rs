@@ -15,7 +15,7 @@ use super::overlay;
 use super::signer::{check_addresses, external_cas, external_cas_of};
 use crate::{
     LeaveMode,
-    cluster::{ClusterError, InitRequest, JoinRequest, LocalNode, LocalNodeState},
+    cluster::{ClusterError, InitRequest, JoinRequest, LocalNode, LocalNodeState, dry_run},
     http::{
         error::ApiError,
         extract::{Caller, Json},
@@ -55,6 +55,13 @@ pub(super) async fn init(
     }
     let forced = existing.map(|cluster| ForcedSettings::new(body, &request, &cluster));
     let forced = forced.transpose()?;
+    if dry_run::is_active() {
+        api.node.check_init(request).await?;
+        if let Some(settings) = forced {
+            settings.rehearse(&api, &actor).await?;
+        }
+        return respond::ok(&api.node.local().node_id);
+    }
     let node_id = api.node.init(request).await?;
     if let Some(settings) = forced {
         settings.apply(&api, &actor, &node_id).await?;

@@ -16,7 +16,7 @@ use http::StatusCode;
 
 use crate::{
     LeaveMode,
-    cluster::ClusterError,
+    cluster::{ClusterError, dry_run},
     http::{
         error::{ApiError, NOT_A_MANAGER, NOT_PART},
         extract::{Json, Params},
@@ -32,13 +32,15 @@ pub(crate) fn routes() -> Routes {
         .get(
             "/swarm",
             Permission::ReadSwarm,
-            doc("Inspect the cluster").returns::<Swarm>(),
+            doc("Inspect the cluster").dry_run().returns::<Swarm>(),
             inspect,
         )
         .post(
             "/swarm/init",
             Permission::Audited("swarm.init"),
-            doc("Create a cluster and return this node's ID").returns::<String>(),
+            doc("Create a cluster and return this node's ID")
+                .dry_run()
+                .returns::<String>(),
             join::init,
         )
         .post(
@@ -51,6 +53,7 @@ pub(crate) fn routes() -> Routes {
             "/swarm/leave",
             Permission::LEAVE,
             doc("Leave the cluster")
+                .dry_run()
                 .query(&["force", "discardUnsaved"])
                 .empty(),
             leave,
@@ -59,6 +62,7 @@ pub(crate) fn routes() -> Routes {
             "/swarm/update",
             Permission::Admin,
             doc("Update the cluster's settings, or rotate tokens or the unlock key")
+                .dry_run()
                 .query(&[
                     "version",
                     "rotateWorkerToken",
@@ -86,17 +90,23 @@ pub(crate) fn routes() -> Routes {
 
 async fn inspect(State(api): State<ApiState>) -> Result<Response, ApiError> {
     let cluster = api.cluster_object().await?;
+    if dry_run::is_active() {
+        // Reading the tokens would need an audit record.
+        return respond::ok(&Swarm::with_empty_tokens(&cluster, api.node.now()));
+    }
     respond::ok(&Swarm::with_tokens(&cluster, api.node.now()))
 }
 
 async fn leave(State(api): State<ApiState>, params: Params) -> Result<Response, ApiError> {
     let [force, discard_unsaved] = ["force", "discardUnsaved"].map(|key| params.lenient_bool(key));
     let mode = LeaveMode::new(force, discard_unsaved);
-    match api.node.leave(mode).await {
-        Ok(()) => {
-            api.hub.forget();
-            Ok(respond::empty(StatusCode::OK))
-        }
+    let outcome = if dry_run::is_active() {
+        api.node.check_leave(mode).await
+    } else {
+        api.node.leave(mode).await.map(|()| api.hub.forget())
+    };
+    match outcome {
+        Ok(()) => Ok(respond::empty(StatusCode::OK)),
         Err(ClusterError::NotInSwarm) => Err(ApiError::unavailable(NOT_PART)),
         // After a forced leave, docker-py and Ansible take 503 to mean that the node isn't a member.
         Err(ClusterError::LeaveRefused(text)) if force => {

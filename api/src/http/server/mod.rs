@@ -5,7 +5,7 @@ pub(crate) mod connection_limit;
 mod hangup;
 mod http2;
 pub(crate) mod listen;
-mod path;
+pub(crate) mod path;
 mod repoll;
 mod request_body;
 mod request_line;
@@ -284,5 +284,6 @@ pub(crate) fn routes() -> Routes {
         .merge(crate::waxseal::keys::routes())
         .merge(crate::waxseal::backup::routes())
         .merge(crate::waxseal::takeover::routes())
+        .merge(crate::access::dry_run::routes())
         .merge(openapi::routes())
 }

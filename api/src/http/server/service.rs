@@ -9,6 +9,7 @@ use axum::{
 use futures::future::Either;
 use http::Request;
 use hyper::body::Incoming;
+use waxseal_api_types::dry_run::DryRunRequest;
 
 use super::{
     connection_limit::{Slot, TrackedBody},
@@ -21,6 +22,7 @@ use crate::{
     http::{
         error::ApiError,
         swarm_api::{SwarmApi, add_version_headers},
+        version::unversioned,
     },
 };
 
@@ -100,6 +102,11 @@ impl EngineService {
     async fn respond_with_body(self, mut request: Request<Body>) -> Response {
         match path::normalize(&mut request) {
             Some(response) => response,
+            // Boxed, so that the futures of other requests stay small.
+            None if unversioned(request.uri().path()) == DryRunRequest::ROUTE => {
+                let guard = &self.guard;
+                Box::pin(guard.respond_to_dry_run(&self.peer, &self.backend, request)).await
+            }
             None => self.guard.respond(&self.peer, &self.backend, request).await,
         }
     }

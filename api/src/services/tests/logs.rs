@@ -100,6 +100,15 @@ impl Store for LoggingCluster {
         self.inner.propose(actor, op).await
     }
 
+    fn rehearse(
+        &self,
+        copy: &mut waxseal_cluster::State,
+        actor: Actor,
+        op: Op,
+    ) -> Result<Applied, ClusterError> {
+        self.inner.rehearse(copy, actor, op)
+    }
+
     async fn update_cluster(
         &self,
         actor: Actor,

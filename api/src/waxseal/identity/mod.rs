@@ -47,19 +47,25 @@ pub(crate) fn routes() -> Routes {
         .post(
             "/waxseal/v1/identity/update",
             Permission::Admin,
-            doc("Change the settings for service identities").no_content(),
+            doc("Change the settings for service identities")
+                .dry_run()
+                .no_content(),
             update,
         )
         .post(
             "/waxseal/v1/identity/rotate",
             Permission::Admin,
-            doc("Start replacing the root for services").no_content(),
+            doc("Start replacing the root for services")
+                .dry_run()
+                .no_content(),
             rotate,
         )
         .post(
             "/waxseal/v1/identity/rotate-jwt",
             Permission::Admin,
-            doc("Publish or activate a new token key").no_content(),
+            doc("Publish or activate a new token key")
+                .dry_run()
+                .no_content(),
             rotate_jwt,
         )
         .get(

@@ -28,7 +28,9 @@ pub(super) fn routes() -> Routes {
         .post(
             "/waxseal/v1/secrets/keys",
             Permission::Admin,
-            doc("Rotate or remove a key for sealed files or for logins").returns::<SecretKeys>(),
+            doc("Rotate or remove a key for sealed files or for logins")
+                .dry_run()
+                .returns::<SecretKeys>(),
             change,
         )
 }

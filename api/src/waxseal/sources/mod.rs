@@ -58,7 +58,9 @@ pub(crate) fn routes() -> Routes {
         .delete(
             "/waxseal/v1/sources/{id}",
             Permission::Admin,
-            doc("Remove a source that no secret uses").no_content(),
+            doc("Remove a source that no secret uses")
+                .dry_run()
+                .no_content(),
             remove,
         )
         .merge(origins::routes())

@@ -45,6 +45,7 @@ pub(super) fn routes() -> Routes {
             "/waxseal/v1/secrets/origins",
             Permission::ReadVersions,
             doc("List the secrets that have a driver, and the retained values")
+                .dry_run()
                 .returns::<Origins>(),
             list,
         )
@@ -57,7 +58,9 @@ pub(super) fn routes() -> Routes {
         .post(
             "/waxseal/v1/secrets/purge",
             Permission::Deploy,
-            doc("Remove a secret and erase the value that is retained under its name").no_content(),
+            doc("Remove a secret and erase the value that is retained under its name")
+                .dry_run()
+                .no_content(),
             purge,
         )
 }

@@ -18,7 +18,10 @@ use waxseal_cluster::{
 use waxseal_secrets::Kind;
 
 use super::origins::{error_text, refresh_groups};
-use crate::http::{error::ApiError, state::ApiState};
+use crate::{
+    cluster::dry_run,
+    http::{error::ApiError, state::ApiState},
+};
 
 /// Gives a new secret its origin and its data. A plain secret doesn't need to read the state.
 pub(crate) async fn complete_new(
@@ -110,7 +113,7 @@ pub(crate) async fn propose(api: &ApiState, actor: Actor, op: Op) -> Result<(), 
         _ => None,
     };
     api.propose(actor.clone(), op).await?;
-    if let Some(id) = with_new_origin {
+    if let Some(id) = with_new_origin.filter(|_| !dry_run::is_active()) {
         // Boxed, because every request copies and wipes this function's whole future.
         let aligning = Box::pin(align_fields(api, actor, id));
         let _ = tokio::time::timeout(ALIGN_TIMEOUT, aligning).await;
@@ -186,6 +189,10 @@ async fn fetch_value(
     mut fetch: Fetch,
     origin: &mut SecretOrigin,
 ) -> Result<Vec<u8>, ApiError> {
+    if dry_run::is_active() {
+        // A login can use up a credential.
+        return Err(ApiError::bad_request("a dry run can't read from a source"));
+    }
     let read = api.read(|state| {
         (
             state.known_revisions(&fetch),

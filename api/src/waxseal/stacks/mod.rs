@@ -16,6 +16,7 @@ use waxseal_cluster::{
 };
 
 use crate::{
+    cluster::dry_run,
     http::{
         error::{ApiError, Problem},
         extract::{Caller, Id, Json, Visible},
@@ -57,7 +58,7 @@ pub(crate) fn routes() -> Routes {
         .delete(
             "/waxseal/v1/stacks/{id}",
             Permission::Admin,
-            doc("End a stack's confinement").no_content(),
+            doc("End a stack's confinement").dry_run().no_content(),
             release,
         )
         .merge(policy::routes())
@@ -93,8 +94,11 @@ async fn confine(
     let now = api.node.now();
     let planned = api.read(|state| plan_confinement(state, &name, &request, now));
     let (op, result) = planned.await??;
+    let proposing = api.propose(actor, Op::ConfineStack(op));
     if !request.dry_run {
-        api.propose(actor, Op::ConfineStack(op)).await?;
+        proposing.await?;
+    } else if result.violations.is_empty() {
+        dry_run::run(proposing).await?;
     }
     Ok(respond::ok(&result)?)
 }

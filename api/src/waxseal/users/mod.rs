@@ -48,7 +48,7 @@ pub(crate) fn routes() -> Routes {
         .get(
             "/waxseal/v1/users",
             Permission::Admin,
-            doc("List users").lists::<User>(),
+            doc("List users").dry_run().lists::<User>(),
             list,
         )
         .post(
@@ -72,7 +72,7 @@ pub(crate) fn routes() -> Routes {
         .delete(
             "/waxseal/v1/users/{id}",
             Permission::Admin,
-            doc("Remove a user").no_content(),
+            doc("Remove a user").dry_run().no_content(),
             remove,
         )
         .post(
@@ -84,13 +84,15 @@ pub(crate) fn routes() -> Routes {
         .post(
             "/waxseal/v1/users/{id}/revoke",
             Permission::Admin,
-            doc("Revoke a user's certificates").no_content(),
+            doc("Revoke a user's certificates").dry_run().no_content(),
             certificates::revoke,
         )
         .post(
             "/waxseal/v1/users/ca/rotate",
             Permission::Admin,
-            doc("Replace the access CA and invalidate all user certificates").no_content(),
+            doc("Replace the access CA and invalidate all user certificates")
+                .dry_run()
+                .no_content(),
             certificates::rotate_ca,
         )
 }

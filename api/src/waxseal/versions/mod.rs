@@ -39,13 +39,17 @@ pub(crate) fn routes() -> Routes {
         .post(
             "/waxseal/v1/secrets/versions",
             Permission::Deploy,
-            doc("Update the data of one or more secrets atomically").lists::<CurrentVersion>(),
+            doc("Update the data of one or more secrets atomically")
+                .dry_run()
+                .lists::<CurrentVersion>(),
             async |api, caller, grant, body| update(Kind::Secret, api, caller, grant, body).await,
         )
         .post(
             "/waxseal/v1/configs/versions",
             Permission::Deploy,
-            doc("Update the data of one or more configs atomically").lists::<CurrentVersion>(),
+            doc("Update the data of one or more configs atomically")
+                .dry_run()
+                .lists::<CurrentVersion>(),
             async |api, caller, grant, body| update(Kind::Config, api, caller, grant, body).await,
         )
         .get(
@@ -93,13 +97,17 @@ pub(crate) fn routes() -> Routes {
         .get(
             "/waxseal/v1/secrets/{id}/versions",
             Permission::ReadVersions,
-            doc("List a secret's versions and the tasks that use them").returns::<Versions>(),
+            doc("List a secret's versions and the tasks that use them")
+                .dry_run()
+                .returns::<Versions>(),
             async |api, scope, id| inspect(Kind::Secret, api, scope, id).await,
         )
         .get(
             "/waxseal/v1/configs/{id}/versions",
             Permission::ReadVersions,
-            doc("List a config's versions and the tasks that use them").returns::<Versions>(),
+            doc("List a config's versions and the tasks that use them")
+                .dry_run()
+                .returns::<Versions>(),
             async |api, scope, id| inspect(Kind::Config, api, scope, id).await,
         )
         .get(
@@ -119,7 +127,9 @@ pub(crate) fn routes() -> Routes {
         .post(
             "/waxseal/v1/secret-rollout",
             Permission::Admin,
-            doc("Set how secrets and configs are rolled out by default").empty(),
+            doc("Set how secrets and configs are rolled out by default")
+                .dry_run()
+                .empty(),
             set_default_rollout,
         )
 }

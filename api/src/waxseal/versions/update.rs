@@ -9,17 +9,17 @@ use waxseal_api_types::{
 use waxseal_cluster::{
     Lookup, PayloadId, Refusal, State,
     access::{Grant, Owned},
-    encode_command,
     objects::{
-        Actor, ChangeVersions, Command, Config, ConfigSpec, CreateConfig, ImportSecrets, Secret,
-        SecretSpec, VersionChange, command::Op, version_change::Change,
+        Actor, ChangeVersions, Config, ConfigSpec, CreateConfig, ImportSecrets, Secret, SecretSpec,
+        VersionChange, command::Op, version_change::Change,
     },
-    shell_word, timestamp, validate_config_spec,
+    shell_word, validate_config_spec,
 };
 use waxseal_secrets::Kind;
 
 use super::tasks::name_of;
 use crate::{
+    cluster::dry_run,
     http::{
         error::{ApiError, found_visible},
         state::ApiState,
@@ -45,6 +45,7 @@ pub(crate) struct Update<'a> {
 type Results = BTreeMap<usize, CurrentVersion>;
 
 /// A checked command.
+#[derive(Clone)]
 struct Step {
     op: Op,
     /// The objects that the command changes, in order, with their previous versions.
@@ -59,37 +60,71 @@ impl Update<'_> {
         actor: Actor,
     ) -> Result<Vec<CurrentVersion>, ApiError> {
         self.check_fields()?;
+        if self.request.dry_run {
+            return dry_run::run(self.commit(api, &actor)).await;
+        }
+        self.commit(api, &actor).await
+    }
+
+    async fn commit(&self, api: &ApiState, actor: &Actor) -> Result<Vec<CurrentVersion>, ApiError> {
         let (mut results, mut conflicts) = (Results::new(), 0);
-        'plan: loop {
+        loop {
             let can_retry = conflicts < MAX_CONFLICTS;
             let planned = api.read(|state| {
                 let steps = self.plan(state, &results, can_retry)?;
                 state.check_data_limit(steps.iter().map(|step| &step.op), 0)?;
-                // No single command creates several configs, so try the commands on a copy first.
-                let copy = (self.request.dry_run || steps.len() > 1).then(|| state.clone());
-                Ok::<_, ApiError>((steps, copy))
+                Ok::<_, ApiError>(steps)
             });
-            let (steps, copy) = planned.await??;
-            if let Some(copy) = copy {
-                let preview = rehearse(copy, &steps, &actor, api.node.now())?;
-                if self.request.dry_run {
-                    return Ok(preview.into_values().collect());
-                }
+            let steps = planned.await??;
+            // No single command creates several configs, so try the commands on a copy first.
+            let mut is_current = true;
+            if steps.len() > 1 {
+                let mut unused = Results::new();
+                let trying = self.propose(api, actor, steps.clone(), can_retry, &mut unused);
+                is_current = dry_run::run(trying).await?;
             }
-            for Step { op, objects } in steps {
-                let applied = if can_retry {
-                    api.propose_unless_outdated(actor.clone(), op).await?
-                } else {
-                    Some(api.propose(actor.clone(), op).await?)
-                };
-                let Some(applied) = applied else {
-                    conflicts += 1;
-                    continue 'plan;
-                };
-                results.extend(with_outcomes(objects, &applied.current_versions));
+            if is_current
+                && self
+                    .propose(api, actor, steps, can_retry, &mut results)
+                    .await?
+            {
+                return Ok(results.into_values().collect());
             }
-            return Ok(results.into_values().collect());
+            conflicts += 1;
         }
+    }
+
+    /// Proposes the commands in order, and adds their outcomes to `results`. Returns false if one is
+    /// outdated and `can_retry` is set.
+    async fn propose(
+        &self,
+        api: &ApiState,
+        actor: &Actor,
+        steps: Vec<Step>,
+        can_retry: bool,
+        results: &mut Results,
+    ) -> Result<bool, ApiError> {
+        for Step { op, objects } in steps {
+            let applied = if can_retry {
+                api.propose_unless_outdated(actor.clone(), op).await?
+            } else {
+                Some(api.propose(actor.clone(), op).await?)
+            };
+            let Some(applied) = applied else {
+                return Ok(false);
+            };
+            for (index, mut object) in with_outcomes(objects.clone(), &applied.current_versions) {
+                // A dry run reports only the IDs and versions that exist.
+                if self.request.dry_run {
+                    object.version = objects[&index].version;
+                    if object.outcome == SyncOutcome::Created {
+                        object.id.clear();
+                    }
+                }
+                results.insert(index, object);
+            }
+        }
+        Ok(true)
     }
 
     fn check_fields(&self) -> Result<(), ApiError> {
@@ -308,30 +343,6 @@ impl Update<'_> {
         state.check_import(&op)?;
         Ok(Op::ImportSecrets(op))
     }
-}
-
-/// Applies the commands to a copy of the state. Returns the outcomes, with the IDs and versions from
-/// before the commands.
-fn rehearse(
-    mut copy: State,
-    steps: &[Step],
-    actor: &Actor,
-    now: time::OffsetDateTime,
-) -> Result<Results, ApiError> {
-    let mut results = Results::new();
-    for Step { op, objects } in steps {
-        let command = Command::new(actor.clone(), timestamp(now), op.clone());
-        encode_command(&command).map_err(|error| ApiError::bad_request(error.to_string()))?;
-        let applied = copy.apply(command)?;
-        for (index, mut object) in with_outcomes(objects.clone(), &applied.current_versions) {
-            object.version = objects[&index].version;
-            if object.outcome == SyncOutcome::Created {
-                object.id.clear();
-            }
-            results.insert(index, object);
-        }
-    }
-    Ok(results)
 }
 
 /// `versions` has the version of each object that already existed, after the command.

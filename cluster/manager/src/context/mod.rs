@@ -10,7 +10,7 @@ use std::{
 use parking_lot::RwLock;
 use waxseal_ca::{Clock, LiveTls};
 use waxseal_cluster::{
-    Applied, Refusal, State, Wiped, encode_command,
+    Applied, Refusal, State, Wiped, decode_command, encode_command,
     objects::{Actor, Command, actor, command::Op},
     timestamp,
 };
@@ -66,6 +66,15 @@ impl Core {
             timings.commands.record(begun.elapsed());
             outcome
         }
+    }
+
+    pub(crate) fn rehearse(
+        &self,
+        copy: &mut State,
+        actor: Actor,
+        op: Op,
+    ) -> Result<Applied, ProposeError> {
+        Ok(copy.apply(decode_command(&self.encoded(actor, op)?)?)?)
     }
 
     fn encoded(&self, actor: Actor, op: Op) -> Result<Wiped, ProposeError> {

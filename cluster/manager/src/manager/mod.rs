@@ -104,6 +104,19 @@ impl Manager {
         self.core.propose(actor, op)
     }
 
+    /// Applies the command that [`Manager::propose`] would send to a copy of the state instead.
+    ///
+    /// # Errors
+    /// Fails if the command is malformed or would be rejected.
+    pub fn rehearse(
+        &self,
+        copy: &mut State,
+        actor: Actor,
+        op: Op,
+    ) -> Result<Applied, ProposeError> {
+        self.core.rehearse(copy, actor, op)
+    }
+
     /// Creates a client for the external CA at `urls` that authenticates with this manager's
     /// certificate. The CA's servers must have certificates issued by `root`, a PEM certificate.
     ///

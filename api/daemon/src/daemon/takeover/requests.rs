@@ -122,7 +122,7 @@ impl Takeover for DaemonCluster {
         Ok(self.0.check_way_back().await?.0)
     }
 
-    async fn back(&self, actor: Actor) -> Result<(), ClusterError> {
+    async fn confirmation(&self) -> Result<Op, ClusterError> {
         refuse_blockers(&self.0.check_way_back().await?.1).map_err(refused)?;
         let progress = Progress::read(&self.0.context.storage).map_err(internal)?;
         let progress = progress.ok_or_else(|| refused("this host wasn't taken over"))?;
@@ -133,7 +133,7 @@ impl Takeover for DaemonCluster {
                 .is_none(),
             node_id: progress.node_id,
         };
-        self.propose(actor, Op::GiveBack(confirm)).await.map(drop)
+        Ok(Op::GiveBack(confirm))
     }
 
     async fn cancel(&self, actor: Actor, request: CancelRequest) -> Result<(), ClusterError> {
@@ -171,29 +171,34 @@ impl Takeover for DaemonCluster {
         detached(&self.0, recover).await
     }
 
-    async fn finish(&self, actor: Actor, request: FinishRequest) -> Result<Finished, ClusterError> {
+    async fn plan_finish(
+        &self,
+        request: &FinishRequest,
+    ) -> Result<(Finished, Option<Op>), ClusterError> {
         let (context, status) = (&self.0.context, Takeover::status(self).await?);
         let mut finished = Finished::default();
-        match status.phase {
-            Phase::None | Phase::Returned => {}
+        let op = match status.phase {
+            Phase::None | Phase::Returned => None,
             Phase::Taken => {
                 let takeover = self.0.manager()?.read(|state| state.takeover().cloned());
                 finished.other_hosts = takeover.unwrap_or_default().stock_managers;
                 finished
                     .other_hosts
                     .retain(|host| *host != context.facts.hostname());
-                self.propose(actor, Op::FinishTakeover(FinishTakeover {}))
-                    .await?;
+                Some(Op::FinishTakeover(FinishTakeover {}))
             }
             _ => return Err(refused(MOVING_TEXT)),
-        }
+        };
         if request.wipe {
-            block_in_place(|| progress::wipe(&context.storage)).map_err(internal)?;
             finished.wiped = status.leftovers;
         } else {
             finished.leftovers = status.leftovers;
         }
-        Ok(finished)
+        Ok((finished, op))
+    }
+
+    async fn wipe(&self) -> Result<(), ClusterError> {
+        block_in_place(|| progress::wipe(&self.0.context.storage)).map_err(internal)
     }
 }
 
