@@ -1,8 +1,12 @@
 //! `--dry-run`, which every command that destroys data or keys accepts.
+//!
+//! With that flag, a command gets a client that can't change anything (see
+//! [`Client::with_dry_run`]). The command sends its real requests, so that the daemon runs the real
+//! checks, and then prints a preview instead of waiting for the effects.
 
+use clap::ArgMatches;
 use serde_json::json;
-use waxseal_api_types::{docker::Reachability, managers::Manager};
-use waxseal_client::Client;
+use waxseal_client::{Client, Coverage};
 
 use crate::{
     failure::Failure,
@@ -11,8 +15,13 @@ use crate::{
 
 pub(crate) const HELP: &str = "Show what would happen, without changing anything";
 
-/// An action for the settings of an update that don't destroy anything.
-pub(crate) const OTHER_SETTINGS: &str = "apply any other settings in this command";
+/// Returns true if the command line has `--dry-run`.
+pub(crate) fn is_requested(matches: &ArgMatches) -> bool {
+    match matches.subcommand() {
+        Some((_, inner)) => is_requested(inner),
+        None => matches!(matches.try_get_one("dry_run"), Ok(Some(true))),
+    }
+}
 
 /// Prints what a command would do. Each action completes the phrase "would".
 pub(crate) fn would<T: AsRef<str>>(
@@ -25,39 +34,14 @@ pub(crate) fn would<T: AsRef<str>>(
     })
 }
 
-/// What happens to a manager when a command takes it out of service.
-#[derive(Clone, Copy)]
-pub(crate) enum Loss {
-    /// The manager leaves the Raft group, which reduces the quorum size.
-    Removed,
-    /// The manager remains a member, but can't vote.
-    CutOff,
-}
-
-/// Returns true if other managers would remain, but too few of them are reachable for a quorum.
-pub(crate) async fn loses_quorum(
-    client: &Client,
-    loss: Loss,
-    is_lost: impl Fn(&Manager) -> bool,
-) -> Result<bool, Failure> {
-    let mut voters = client.managers().await?.managers;
-    voters.retain(|manager| manager.voter);
-    let rest: Vec<_> = voters.iter().filter(|manager| !is_lost(manager)).collect();
-    let members = match loss {
-        Loss::Removed => rest.len(),
-        Loss::CutOff => voters.len(),
+/// Warns if the daemon couldn't run all of the real command's checks.
+pub(crate) async fn warn_about_coverage(client: &Client) {
+    let reason = match client.coverage().await {
+        Coverage::Complete => return,
+        Coverage::Partial => "the changes are too many to check together",
+        Coverage::Unsupported => "only a Waxseal 0.6 or later daemon can check a dry run",
     };
-    let reachable = rest
-        .iter()
-        .filter(|manager| manager.reachability == Reachability::Reachable);
-    Ok(!rest.is_empty() && reachable.count() <= members / 2)
-}
-
-/// Returns the error for a command that the managers would reject to protect their quorum.
-pub(crate) fn quorum_failure(name: &str) -> Failure {
-    Failure::refused(format!(
-        "the other managers would have no quorum without {}",
-        shown(name)
-    ))
-    .hint("run `waxseal manager ls`, and start, unlock, or add managers first")
+    output::note(format!(
+        "warning: the real command may still fail, because {reason}"
+    ));
 }

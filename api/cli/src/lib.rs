@@ -86,15 +86,21 @@ pub fn run_parsed(matches: ArgMatches, line: &[OsString]) -> ExitCode {
 }
 
 fn run_matches(mut matches: ArgMatches, line: &[OsString], underlay: fn() -> Underlay) -> ExitCode {
+    let is_dry_run = dry_run::is_requested(&matches);
     let args = Args::from_arg_matches_mut(&mut matches);
     let args = args.map_err(|error| Failure::usage(error.to_string()));
-    match args.and_then(|args| run(args, line, underlay)) {
+    match args.and_then(|args| run(args, is_dry_run, line, underlay)) {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => output::report(&failure),
     }
 }
 
-fn run(args: Args, line: &[OsString], underlay: fn() -> Underlay) -> Result<(), Failure> {
+fn run(
+    args: Args,
+    is_dry_run: bool,
+    line: &[OsString],
+    underlay: fn() -> Underlay,
+) -> Result<(), Failure> {
     // Clients also handle secrets and keys, but only the daemon fails if hardening doesn't work.
     let hardened = waxseal_mount::harden::harden_process();
     if let Command::Service(service::Command::Create(create)) = &args.command {
@@ -115,7 +121,13 @@ fn run(args: Args, line: &[OsString], underlay: fn() -> Underlay) -> Result<(), 
         Command::Secret(secret::Command::Seal(seal)) if seal.has_key() => seal.run_offline(),
         command => block_on(async {
             let client = context::client(args.context, args.hosts, command.scope());
-            wait::interruptible(Box::pin(command.run(client.await?))).await
+            let mut client = client.await?;
+            if is_dry_run {
+                client = client.with_dry_run();
+            }
+            wait::interruptible(Box::pin(command.run(client.clone()))).await?;
+            dry_run::warn_about_coverage(&client).await;
+            Ok(())
         }),
     }
 }

@@ -18,12 +18,22 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tokio::{
     io::{AsyncRead, AsyncWrite},
     net::UnixStream,
+    sync::Mutex,
     time::timeout,
 };
-use waxseal_api_types::{ProblemDetails, UnknownValue};
+use waxseal_api_types::{
+    Concealed, ProblemDetails, UnknownValue,
+    dry_run::{DryRunRequest, DryRunStep},
+};
 use waxseal_net::http1;
 
-use crate::{error::Error, reason, socket::Socket, tls};
+use crate::{
+    dry_run::{Coverage, Journal},
+    error::Error,
+    reason,
+    socket::Socket,
+    tls,
+};
 
 /// Connection timeout. A socket accepts immediately unless its daemon is hung.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -50,6 +60,7 @@ pub struct Client {
     tls_dir: Option<PathBuf>,
     /// True once the daemon has acknowledged a change.
     has_changed: Arc<AtomicBool>,
+    dry_run: Option<Arc<Mutex<Journal>>>,
 }
 
 /// An Engine API error (`{"message": …}`) or a `/waxseal/v1` problem document.
@@ -68,6 +79,7 @@ impl Client {
             socket,
             tls_dir: None,
             has_changed: Arc::default(),
+            dry_run: None,
         }
     }
 
@@ -77,6 +89,37 @@ impl Client {
     pub fn with_tls_dir(mut self, dir: PathBuf) -> Client {
         self.tls_dir = Some(dir);
         self
+    }
+
+    /// Makes this client unable to change anything. The daemon tries its changes on a copy of the
+    /// state instead, and its later reads see that copy.
+    #[must_use]
+    pub fn with_dry_run(mut self) -> Client {
+        self.dry_run = Some(Arc::default());
+        self
+    }
+
+    /// Returns a client that sends its requests as they are, for a route that has its own preview.
+    #[must_use]
+    pub fn without_dry_run(&self) -> Client {
+        Client {
+            dry_run: None,
+            has_changed: Arc::default(),
+            ..self.clone()
+        }
+    }
+
+    /// Returns true if this client only tries its changes.
+    pub fn is_dry_run(&self) -> bool {
+        self.dry_run.is_some()
+    }
+
+    /// Returns how much of the dry run the daemon has checked so far.
+    pub async fn coverage(&self) -> Coverage {
+        match &self.dry_run {
+            Some(journal) => journal.lock().await.coverage,
+            None => Coverage::Complete,
+        }
     }
 
     /// Returns true if the daemon is on this host.
@@ -202,6 +245,11 @@ impl Client {
         }
     }
 
+    /// Sends a POST request with a body that isn't JSON, and discards the response body.
+    pub async fn post_text(&self, path: &str, body: String) -> Result<(), Error> {
+        (self.call(Method::POST, path, Some(body.into()), None).await).map(drop)
+    }
+
     async fn call(
         &self,
         method: Method,
@@ -210,22 +258,32 @@ impl Client {
         credentials: Option<HeaderValue>,
     ) -> Result<Bytes, Error> {
         let is_read = method.is_safe();
-        let responded = timeout(RESPONSE_TIMEOUT, async {
-            let response = self.send(method, path, body, credentials).await?;
-            let (head, body) = response.into_parts();
-            Ok((head, self.collect_body(body).await?))
-        });
-        let error = match responded.await {
-            Ok(Ok((head, reply))) if head.status.is_success() => {
+        if let Some(journal) = &self.dry_run {
+            let step = DryRunStep {
+                method: method.to_string(),
+                path: path.to_owned(),
+                body: Concealed(
+                    String::from_utf8_lossy(body.as_deref().unwrap_or_default())
+                        .into_owned()
+                        .into(),
+                ),
+            };
+            match Box::pin(self.try_step(journal, step, is_read)).await? {
+                Some(reply) => return Ok(reply),
+                None if !is_read => return Ok(Bytes::from_static(b"null")),
+                None => {}
+            }
+        }
+        let error = match self.exchange(method, path, body, credentials).await {
+            Ok((head, reply)) if head.status.is_success() => {
                 self.has_changed.fetch_or(!is_read, Ordering::Relaxed);
                 return Ok(reply);
             }
-            Ok(Ok((head, reply))) if head.status.is_client_error() => {
+            Ok((head, reply)) if head.status.is_client_error() => {
                 return Err(self.rejection(path, &head, &reply));
             }
-            Ok(Ok((head, reply))) => self.rejection(path, &head, &reply),
-            Ok(Err(error)) => error,
-            Err(_) => Error::Timeout(self.socket.clone(), RESPONSE_TIMEOUT),
+            Ok((head, reply)) => self.rejection(path, &head, &reply),
+            Err(error) => error,
         };
         // Many commands read an object after changing it. If that read fails, report that the
         // change itself succeeded.
@@ -233,6 +291,48 @@ impl Client {
             return Err(Error::AfterChange(Box::new(error)));
         }
         Err(error)
+    }
+
+    /// Has the daemon try a request. Returns `None` if it has no dry runs.
+    async fn try_step(
+        &self,
+        journal: &Mutex<Journal>,
+        step: DryRunStep,
+        is_read: bool,
+    ) -> Result<Option<Bytes>, Error> {
+        let mut journal = journal.lock().await;
+        if journal.coverage == Coverage::Unsupported {
+            return Ok(None);
+        }
+        let (client, body) = (self.without_dry_run(), Some(journal.wrap(&step)?));
+        let (head, reply) =
+            (client.exchange(Method::POST, DryRunRequest::ROUTE, body, None)).await?;
+        if head.status.is_success() {
+            journal.changes.extend((!is_read).then_some(step));
+            return Ok(Some(reply));
+        }
+        let error = self.rejection(&step.path, &head, &reply);
+        if error.is_unsupported() && !head.headers.contains_key(DryRunRequest::HEADER) {
+            journal.coverage = Coverage::Unsupported;
+            return Ok(None);
+        }
+        Err(error)
+    }
+
+    async fn exchange(
+        &self,
+        method: Method,
+        path: &str,
+        body: Option<Bytes>,
+        credentials: Option<HeaderValue>,
+    ) -> Result<(Parts, Bytes), Error> {
+        let responded = timeout(RESPONSE_TIMEOUT, async {
+            let response = self.send(method, path, body, credentials).await?;
+            let (head, body) = response.into_parts();
+            Ok((head, self.collect_body(body).await?))
+        });
+        let timed_out = |_| Error::Timeout(self.socket.clone(), RESPONSE_TIMEOUT);
+        responded.await.map_err(timed_out)?
     }
 
     fn rejection(&self, path: &str, head: &Parts, response: &[u8]) -> Error {
@@ -267,6 +367,10 @@ impl Client {
         path: &str,
         body: StreamingBody,
     ) -> Result<http::Response<Incoming>, Error> {
+        if self.is_dry_run() && !request.method_ref().is_some_and(Method::is_safe) {
+            let text = format!("a dry run can't send a stream to or from {path}");
+            return Err(Error::InvalidRequest(text));
+        }
         let stream = match timeout(CONNECT_TIMEOUT, self.connect()).await {
             Ok(stream) => stream?,
             Err(_) => return Err(Error::Timeout(self.socket.clone(), CONNECT_TIMEOUT)),
@@ -317,7 +421,7 @@ pub async fn next_body_chunk(
     Ok(None)
 }
 
-fn json<B: Serialize + ?Sized>(body: &B) -> Result<Bytes, Error> {
+pub(crate) fn json<B: Serialize + ?Sized>(body: &B) -> Result<Bytes, Error> {
     let body = serde_json::to_vec(body)
         .map_err(|error| Error::InvalidRequest(format!("cannot encode the request: {error}")))?;
     Ok(body.into())

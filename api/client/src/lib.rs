@@ -9,6 +9,7 @@
 mod advice;
 mod audit;
 mod client;
+mod dry_run;
 mod error;
 mod reads;
 mod reason;
@@ -18,6 +19,7 @@ mod updates;
 
 pub use audit::RemovedNodes;
 pub use client::{Client, StreamingBody, filters, next_body_chunk, segment};
+pub use dry_run::Coverage;
 pub use error::Error;
 pub use reads::Read;
 pub use reason::without_rpc_prefix;

@@ -2,6 +2,7 @@
 
 mod alerts;
 mod cli;
+mod dry_run;
 pub(crate) mod monitoring;
 mod permissions;
 mod process;

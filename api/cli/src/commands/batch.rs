@@ -45,35 +45,27 @@ pub(crate) struct Removal<'a> {
 }
 
 impl Removal<'_> {
-    /// Deletes each object under `route`. A dry run calls `check` instead.
+    /// Deletes each object under `route`.
     pub(crate) async fn delete(
         &self,
         client: &Client,
         route: &str,
         names: &[String],
-        check: impl AsyncFn(&str) -> Result<(), Failure>,
     ) -> Result<(), Failure> {
         let delete =
             async |name: &str| Ok(client.delete(&format!("{route}/{}", segment(name))).await?);
-        self.each(names, check, delete).await
+        self.each(names, delete).await
     }
 
-    /// Removes or checks each object, continuing after errors. Returns the last failure and prints
-    /// the others.
+    /// Removes each object, continuing after errors. Returns the last failure and prints the others.
     pub(crate) async fn each(
         &self,
         names: &[String],
-        check: impl AsyncFn(&str) -> Result<(), Failure>,
         remove: impl AsyncFn(&str) -> Result<(), Failure>,
     ) -> Result<(), Failure> {
         let ([action, done], mut outcome) = (self.action, Ok(()));
         for name in names {
-            let result = if self.dry_run {
-                check(name).await
-            } else {
-                remove(name).await
-            };
-            match result {
+            match remove(name).await {
                 Err(failure) => keep_last(&mut outcome, failure),
                 Ok(()) if self.dry_run => {
                     dry_run::would(Format::Table, [format!("{action} {name}")])?;
@@ -86,10 +78,4 @@ impl Removal<'_> {
         }
         outcome
     }
-}
-
-/// Fails if the object doesn't exist.
-pub(crate) async fn exists(client: &Client, route: &str, name: &str) -> Result<(), Failure> {
-    client.get_one::<serde_json::Value>(route, name).await?;
-    Ok(())
 }

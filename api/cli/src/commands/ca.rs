@@ -107,7 +107,7 @@ pub(crate) struct RotateArgs {
     leave_behind: bool,
     #[command(flatten)]
     wait: WaitFlags,
-    #[arg(long, help = dry_run::HELP, conflicts_with = "plan")]
+    #[arg(long, help = dry_run::HELP)]
     dry_run: bool,
     #[arg(long, value_enum, default_value_t, help = "Output format")]
     format: Format,
@@ -190,6 +190,9 @@ async fn rotate(client: &Client, args: RotateArgs) -> Result<(), Failure> {
     }
     if args.plan {
         return plan::show(client, &body, args.format).await;
+    }
+    if args.abort && args.dry_run {
+        return plan::dry_run_abort(client, args.format).await;
     }
     if args.dry_run {
         return plan::dry_run(client, &args, &body).await;
@@ -302,6 +305,17 @@ pub(crate) async fn replace_root(
     is_due: bool,
     compromised: bool,
 ) -> Result<(), Failure> {
+    start_replacement(client, is_due, compromised).await?;
+    watch(client, None).await?;
+    await_renewals(client, None).await
+}
+
+/// The part of [`replace_root`] that doesn't wait.
+pub(crate) async fn start_replacement(
+    client: &Client,
+    is_due: bool,
+    compromised: bool,
+) -> Result<(), Failure> {
     let status = client.root_status().await?;
     // Override the options of a rotation in progress if they contradict this command's preview.
     let deadline = status.deadline.as_deref();
@@ -322,8 +336,7 @@ pub(crate) async fn replace_root(
             .post_ignoring_response(&format!("{ROUTE}/rotate"), &body)
             .await?;
     }
-    watch(client, None).await?;
-    await_renewals(client, None).await
+    Ok(())
 }
 
 async fn status(client: &Client, args: &StatusArgs) -> Result<(), Failure> {

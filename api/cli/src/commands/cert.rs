@@ -1,12 +1,7 @@
 //! `waxseal cert`.
 
-use std::collections::BTreeSet;
-
 use clap::Subcommand;
-use waxseal_api_types::{
-    certificates::{Certificate, Certificates, Revocation, RevokeRequest},
-    docker::NodeRole,
-};
+use waxseal_api_types::certificates::{Certificate, Certificates, Revocation, RevokeRequest};
 use waxseal_client::Client;
 use waxseal_cluster::counted;
 
@@ -186,9 +181,6 @@ fn details(certificate: Certificate) -> Pairs {
 }
 
 async fn revoke(client: &Client, args: RevokeArgs) -> Result<(), Failure> {
-    if args.dry_run {
-        return preview_revocation(client, &args).await;
-    }
     let body = RevokeRequest {
         serials: args.serials,
         node: args.node.unwrap_or_default(),
@@ -196,64 +188,40 @@ async fn revoke(client: &Client, args: RevokeArgs) -> Result<(), Failure> {
         force: args.force,
     };
     let tokens = ManagerTokens::read(client).await;
-    let done: Revocation = client.post(&format!("{ROUTE}/revoke"), &body).await?;
+    let path = format!("{ROUTE}/revoke");
+    if args.dry_run {
+        let mut actions = preview_revocation(&body, client.post(&path, &body).await?);
+        actions.extend(tokens.preview_losses(client).await);
+        dry_run::would(args.format, actions)?;
+        warn_about_keys(client).await;
+        return Ok(());
+    }
+    let done: Revocation = client.post(&path, &body).await?;
     output::note(format!(
         "revoked {}",
         counted(done.revoked.len(), "certificate")
     ));
     args.format.print(&done, || print_revocation(&done))?;
-    tokens.report_losses(client).await;
+    tokens.report_losses(client).await?;
     warn_about_keys(client).await;
     Ok(())
 }
 
-async fn preview_revocation(client: &Client, args: &RevokeArgs) -> Result<(), Failure> {
-    let valid_for = async |node: &str| {
-        let node = format!("node={node}");
-        let filters = [&node, "standing=valid", "standing=not yet valid"];
-        let query = filter_query(&filters.map(str::to_owned))?;
-        let list = client.certificates().query(&query).await?;
-        Ok::<_, Failure>(list.certificates)
-    };
-    let mut chosen: Vec<Certificate> = Vec::new();
-    for serial in &args.serials {
-        chosen.push(client.get_one(ROUTE, serial).await?);
-    }
-    if let Some(node) = &args.node {
-        let node = client.node(node).await?;
-        chosen = valid_for(&node.id).await?;
-    }
-    let describe =
-        |it: &Certificate| format!("revoke certificate {} of node {}", it.serial, it.node_id);
-    let mut actions: Vec<String> = chosen.iter().map(describe).collect();
-    let in_use = chosen.iter().filter(|cert| cert.standing.is_live());
-    let mut cut_off = BTreeSet::new();
-    for node in in_use.map(|cert| &cert.node_id).collect::<BTreeSet<_>>() {
-        let valid = valid_for(node).await?;
-        let is_chosen = |cert: &Certificate| chosen.iter().any(|other| other.serial == cert.serial);
-        let Some(newest) = valid.first().filter(|cert| is_chosen(cert)) else {
-            continue;
-        };
-        cut_off.insert(node);
-        if newest.role == NodeRole::Manager && !args.force {
-            let failure =
-                Failure::refused(format!("this is the newest certificate of manager {node}"));
-            return Err(failure.hint("to disconnect the manager anyway, add --force"));
+/// `result` is `None` if the daemon has no dry runs.
+fn preview_revocation(request: &RevokeRequest, result: Option<Revocation>) -> Vec<String> {
+    let revoke = |serial| format!("revoke certificate {serial}");
+    match result {
+        None if request.node.is_empty() => request.serials.iter().map(revoke).collect(),
+        None => vec![format!("revoke the certificates of node {}", request.node)],
+        Some(result) if result.revoked.is_empty() => {
+            vec!["revoke no recorded certificates".to_owned()]
         }
-        if newest.role == NodeRole::Manager
-            && dry_run::loses_quorum(client, dry_run::Loss::CutOff, |manager| {
-                cut_off.contains(&manager.node_id)
-            })
-            .await?
-        {
-            return Err(dry_run::quorum_failure(node));
+        Some(result) => {
+            let cut_off =
+                (result.cut_off.iter()).map(|id| format!("cut node {id} off from the cluster"));
+            result.revoked.iter().map(revoke).chain(cut_off).collect()
         }
-        actions.push(format!("cut node {node} off from the cluster"));
     }
-    if actions.is_empty() {
-        actions.push("revoke nothing, because the node has no valid certificates".to_owned());
-    }
-    dry_run::would(args.format, actions)
 }
 
 fn print_revocation(done: &Revocation) -> Result<(), Failure> {

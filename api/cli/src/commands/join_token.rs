@@ -164,20 +164,9 @@ pub(crate) async fn revoke_all(client: &Client) -> Result<(), Failure> {
 }
 
 async fn revoke(client: &Client, args: RevokeArgs) -> Result<(), Failure> {
-    let check = async |id: &str| {
-        let tokens = client.join_tokens().await?;
-        let matching = tokens
-            .iter()
-            .filter(|token| !id.is_empty() && token.id.starts_with(id));
-        match matching.count() {
-            1 => Ok(()),
-            0 => Err(Failure::refused(format!("join token {id} not found"))),
-            _ => Err(Failure::refused(format!("join token {id} is ambiguous"))),
-        }
-    };
     let removal = Removal {
         action: ["revoke join token", "revoked join token"],
         dry_run: args.dry_run,
     };
-    removal.delete(client, ROUTE, &args.ids, check).await
+    removal.delete(client, ROUTE, &args.ids).await
 }

@@ -12,6 +12,7 @@ use std::{
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tempfile::TempDir;
+use waxseal_api_types::dry_run::DryRunRequest;
 
 use super::commands::REMOVE_SEALING_KEY;
 
@@ -28,11 +29,13 @@ pub(crate) enum Fault {
     AfterCommit,
     /// The request that contains the trigger gets the cluster object as a deployer sees it.
     Hidden,
+    /// The daemon has no route for dry runs, like Waxseal 0.5.0.
+    NoDryRuns,
 }
 
 #[derive(Default)]
 pub(crate) struct Log {
-    /// The method and path of each request.
+    /// The method and path of each request. A dry run has the prefix `DRY`.
     pub(crate) requests: Vec<String>,
     /// The failures that haven't happened yet.
     pub(crate) faults: VecDeque<Fault>,
@@ -111,22 +114,32 @@ impl Daemon {
 }
 
 fn serve(mut stream: &UnixStream, command: &str, trigger: &str, log: &Mutex<Log>) {
-    let Some(request) = read_request(stream) else {
+    let Some((mut request, body)) = read_request(stream) else {
         return;
     };
     let mut log = log.lock();
+    let mut dry_run = None;
+    if request.ends_with(DryRunRequest::ROUTE) {
+        if log.faults.contains(&Fault::NoDryRuns) {
+            let _ = write!(stream, "HTTP/1.1 404 X\r\n\r\n{{}}");
+            return;
+        }
+        let body = dry_run.insert(serde_json::from_slice::<DryRunRequest>(&body).unwrap());
+        let path = body.request.path.split('?').next().unwrap();
+        request = format!("{} {path}", body.request.method);
+    }
     let is_triggered = log.requests.iter().any(|request| request.contains(trigger));
     // After a failed request, a takeover asks whether the daemon is locked.
     let can_fail = is_triggered && request.starts_with("GET") && !request.ends_with("/status");
     let is_direct = request.contains(trigger)
         && matches!(log.faults.front(), Some(Fault::AfterCommit | Fault::Hidden));
-    let fault = (can_fail || is_direct)
+    let fault = ((can_fail || is_direct) && !log.faults.contains(&Fault::NoDryRuns))
         .then(|| log.faults.pop_front())
         .flatten();
-    let has_changed = log
-        .requests
-        .iter()
-        .any(|request| !request.starts_with("GET"));
+    let has_changed = match &dry_run {
+        Some(body) => !body.earlier.is_empty(),
+        None => log.requests.iter().any(|it| !it.starts_with("GET")),
+    };
     let (status, header, body) = match fault {
         Some(Fault::Disconnect) => return,
         Some(Fault::NoLeader) => (
@@ -137,14 +150,15 @@ fn serve(mut stream: &UnixStream, command: &str, trigger: &str, log: &Mutex<Log>
         Some(Fault::AfterCommit) => (500, "", json!({"message": "injected"})),
         Some(Fault::Hidden) => (200, "", json!({"Spec": null, "JoinTokens": null})),
         Some(Fault::Status(status)) => (status, "", json!({"message": "injected"})),
-        None => (200, "", response(&request, command, has_changed)),
+        Some(Fault::NoDryRuns) | None => (200, "", response(&request, command, has_changed)),
     };
-    log.requests.push(request);
+    let prefix = if dry_run.is_some() { "DRY " } else { "" };
+    log.requests.push(format!("{prefix}{request}"));
     let _ = write!(stream, "HTTP/1.1 {status} X\r\n{header}\r\n{body}");
 }
 
-/// Returns the method and the path without the query.
-fn read_request(stream: &UnixStream) -> Option<String> {
+/// Returns the method and the path without the query, and the body.
+fn read_request(stream: &UnixStream) -> Option<(String, Vec<u8>)> {
     let (mut reader, mut head) = (BufReader::new(stream), String::new());
     while !head.ends_with("\r\n\r\n") {
         reader.read_line(&mut head).ok().filter(|read| *read > 0)?;
@@ -160,7 +174,8 @@ fn read_request(stream: &UnixStream) -> Option<String> {
             .ok()
             .filter(|read| *read > 0)?;
     }
-    Some(head.split(" HTTP/").next()?.split('?').next()?.to_owned())
+    let request = head.split(" HTTP/").next()?.split('?').next()?;
+    Some((request.to_owned(), body))
 }
 
 /// Has the fields of every kind of object.

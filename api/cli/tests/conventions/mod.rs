@@ -359,33 +359,75 @@ fn json_has_the_columns_that_the_api_lacks() {
     }
 }
 
+/// Returns the flags and arguments of a command line with `arg`, which may not be valid.
+fn example(command: &Command, arg: &clap::Arg) -> Vec<String> {
+    let words = |arg: &clap::Arg| {
+        let choice = arg.get_possible_values().into_iter().next();
+        let is_duration = arg.get_value_names().is_some_and(|it| it[0] == "DURATION");
+        let other = if is_duration { "1h" } else { "1" };
+        let value = choice.map_or(other.to_owned(), |it| it.get_name().to_owned());
+        match arg.get_long() {
+            Some(long) if arg.get_action().takes_values() => format!("--{long}={value}"),
+            Some(long) => format!("--{long}"),
+            None => value,
+        }
+    };
+    let all = command.get_arguments();
+    let chosen = all.filter(|it| it.is_required_set() || it.get_id() == arg.get_id());
+    chosen.map(words).collect()
+}
+
 #[test]
-fn a_dry_run_only_reads_and_says_what_would_happen() {
-    for (name, kind) in kinds() {
-        let Kind::Destroys(args) = kind else { continue };
-        let daemon = daemon(&format!("{name} --dry-run {args}"));
-        let output = daemon.ok();
-        assert!(output.out.contains("would "), "{name}: {}", output.out);
-        let requests = &daemon.log.lock().requests;
-        // A plan only reads, but it needs a body for the new CA's certificates.
-        let is_read =
-            |request: &String| request.starts_with("GET ") || request == "POST /waxseal/v1/ca/plan";
-        assert!(requests.iter().all(is_read), "{name}: {requests:?}");
-        let backups = std::fs::read_dir(daemon.dir.path().join("backups")).unwrap();
-        let backups: Vec<_> = backups.map(|entry| entry.unwrap().path()).collect();
-        assert_eq!(backups, [daemon.dir.path().join(OLD_BACKUP)], "{name}");
+fn a_dry_run_neither_requires_nor_excludes_another_flag() {
+    for (name, mut command) in leaves() {
+        command.build();
+        let Some(dry_run) = (command.get_arguments()).find(|it| it.get_long() == Some("dry-run"))
+        else {
+            continue;
+        };
+        // The flag is found by this ID, to give the command a client that can't change anything.
+        assert_eq!(dry_run.get_id(), "dry_run", "{name}");
+        for arg in command.get_arguments().filter(|it| *it != dry_run) {
+            let words = example(&command, arg);
+            // Returns the kind of error, and the flags that are missing or in conflict.
+            let parse = |extra: Option<&str>| {
+                let line = ["x"].into_iter().chain(extra);
+                let line = line.chain(words.iter().map(String::as_str));
+                let error = command.clone().try_get_matches_from(line).err()?;
+                let flags = error.get(clap::error::ContextKind::InvalidArg);
+                Some((error.kind(), flags.map(ToString::to_string)))
+            };
+            let (dry, real) = (parse(Some("--dry-run")), parse(None));
+            // Only the plan has a JSON form.
+            let is_plan = name == "takeover back" && arg.get_id() == "format";
+            assert_eq!(dry, real.filter(|_| !is_plan), "{name} {words:?}");
+        }
     }
 }
 
 #[test]
-fn a_dry_run_fails_if_the_object_is_missing() {
-    for noun in ["config", "node", "secret", "service", "source", "user"] {
-        let daemon = Daemon::new(
-            &format!("{noun} rm --dry-run x2 x2"),
-            "",
-            &[Fault::Status(404); 4],
-        );
-        assert_eq!(daemon.run().code, Some(1), "{noun}");
+fn a_dry_run_tries_the_real_request_and_an_older_daemon_gets_only_reads() {
+    for (name, kind) in kinds() {
+        let Kind::Destroys(args) = kind else { continue };
+        for faults in [&[][..], &[Fault::NoDryRuns]] {
+            let daemon = Daemon::new(&format!("{name} --dry-run {args}"), "", faults);
+            let output = daemon.ok();
+            assert!(output.out.contains("would "), "{name}: {}", output.out);
+            let is_warned = output.err.contains("the real command may still fail");
+            assert_eq!(is_warned, !faults.is_empty(), "{name}: {}", output.err);
+            let requests = &daemon.log.lock().requests;
+            // A plan only reads, but it needs a body for the new CA's certificates.
+            let harmless = ["GET ", "DRY ", "POST /waxseal/v1/ca/plan"];
+            let is_harmless = |it: &String| harmless.iter().any(|start| it.starts_with(start));
+            assert!(requests.iter().all(is_harmless), "{name}: {requests:?}");
+            let is_change = |it: &String| it.starts_with("DRY ") && !it.starts_with("DRY GET ");
+            // A recovery has its own route for its checks.
+            let tries = faults.is_empty() && name != "takeover recover";
+            assert_eq!(requests.iter().any(is_change), tries, "{name}");
+            let backups = std::fs::read_dir(daemon.dir.path().join("backups")).unwrap();
+            let backups: Vec<_> = backups.map(|entry| entry.unwrap().path()).collect();
+            assert_eq!(backups, [daemon.dir.path().join(OLD_BACKUP)], "{name}");
+        }
     }
 }
 

@@ -23,6 +23,8 @@ use crate::{
     wait::Wait,
 };
 
+const ROUTE: &str = "/waxseal/v1/backup";
+
 /// Back up the cluster's state to an encrypted file
 ///
 /// You can run this on any manager, and the cluster keeps accepting changes in the meantime. The
@@ -45,14 +47,13 @@ pub(crate) struct Args {
     /// File to create, an existing directory, or - for standard output
     #[arg(value_name = "FILE")]
     file: PathBuf,
-    #[arg(long, help = dry_run::HELP, requires = "keep")]
+    #[arg(long, help = dry_run::HELP)]
     dry_run: bool,
 }
 
 pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
     let is_stdout = args.file == Path::new("-");
-    let is_folder = args.file.is_dir();
-    if args.keep.is_some() && !is_folder {
+    if args.keep.is_some() && !args.file.is_dir() {
         let hint = if is_stdout || args.file.exists() {
             "run the command again with a directory as its last argument"
         } else {
@@ -66,46 +67,15 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
         ));
     }
     let body = args.seal.body()?;
-    if let Some(keep) = args.keep.filter(|_| args.dry_run) {
-        // This fails unless the daemon is a running manager.
-        client.managers().await?;
-        let (path, ()) = unused_path(&args.file, |path| Ok((!path.exists()).then_some(()))).await?;
-        let mark = client
-            .status()
-            .await?
-            .group
-            .and_then(|group| group.backup_mark);
-        let new = Traits {
-            mark: mark.as_deref().and_then(ClusterMark::parse),
-            has_recipients: !body.recipients.is_empty(),
-        };
-        let old = remove_old(&args.file, &path, &new, keep, true)?;
-        let removals = old.iter().map(|path| format!("remove {}", path.display()));
-        let write = [format!("write {}", path.display())];
-        return dry_run::would(args.format, write.into_iter().chain(removals));
+    if args.dry_run {
+        let claim = |path: &Path| Ok(NewFile::is_available(path)?.then_some(()));
+        let path = claim_file(&args.file, claim).await?.map(|(path, ())| path);
+        client.post_ignoring_response(ROUTE, &body).await?;
+        return preview(client, &args, path, !body.recipients.is_empty()).await;
     }
-    let failed = |error: io::Error| {
-        let file = args.file.display();
-        Failure::refused(format!("cannot write {file}: {error}"))
-    };
-    let new = match (is_stdout, is_folder) {
-        (true, _) => None,
-        (false, true) => {
-            Some(unused_path(&args.file, |path| NewFile::begin(path).map_err(failed)).await?)
-        }
-        (false, false) => {
-            let new = NewFile::begin(&args.file).map_err(failed)?;
-            let taken = || {
-                let file = args.file.display();
-                Failure::usage(format!(
-                    "{file} already exists or is being written by another process"
-                ))
-                .hint("specify a new file, a directory so that each backup gets a unique name, or - for standard output")
-            };
-            Some((args.file.clone(), new.ok_or_else(taken)?))
-        }
-    };
-    let (headers, mut response) = client.post_for_stream("/waxseal/v1/backup", &body).await?;
+    let failed = |error| cannot_write(&args.file, &error);
+    let new = claim_file(&args.file, NewFile::begin).await?;
+    let (headers, mut response) = client.post_for_stream(ROUTE, &body).await?;
     let version = headers
         .get("waxseal-state-version")
         .and_then(|value| value.to_str().ok()?.parse().ok());
@@ -142,6 +112,58 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
             output::line(format!("wrote {} ({bytes} bytes)", path.display()))
         }
     }
+}
+
+async fn preview(
+    client: &Client,
+    args: &Args,
+    path: Option<PathBuf>,
+    has_recipients: bool,
+) -> Result<(), Failure> {
+    let Some(path) = path else {
+        return dry_run::would(args.format, ["write a backup to standard output"]);
+    };
+    let mut actions = vec![format!("write {}", path.display())];
+    if let Some(keep) = args.keep {
+        let mark = client.status().await?.group.and_then(|it| it.backup_mark);
+        let new = Traits {
+            mark: mark.as_deref().and_then(ClusterMark::parse),
+            has_recipients,
+        };
+        let old = remove_old(&args.file, &path, &new, keep, true)?;
+        actions.extend(old.iter().map(|path| format!("remove {}", path.display())));
+    }
+    dry_run::would(args.format, actions)
+}
+
+/// Chooses the backup's path, or returns `None` for standard output. `claim` returns `None` if a
+/// name is taken.
+async fn claim_file<T>(
+    file: &Path,
+    claim: impl Fn(&Path) -> io::Result<Option<T>>,
+) -> Result<Option<(PathBuf, T)>, Failure> {
+    let claim = |path: &Path| claim(path).map_err(|error| cannot_write(file, &error));
+    if file == Path::new("-") {
+        return Ok(None);
+    }
+    if file.is_dir() {
+        return unused_path(file, claim).await.map(Some);
+    }
+    let claimed = claim(file)?.ok_or_else(|| {
+        let file = file.display();
+        Failure::usage(format!(
+            "{file} already exists or is being written by another process"
+        ))
+        .hint(
+            "specify a new file, a directory so that each backup gets a unique name, or - for \
+             standard output",
+        )
+    })?;
+    Ok(Some((file.to_owned(), claimed)))
+}
+
+fn cannot_write(file: &Path, error: &io::Error) -> Failure {
+    Failure::refused(format!("cannot write {}: {error}", file.display()))
 }
 
 /// Finds a timestamped name that `claim` accepts. If another manager has taken the name, waits for a

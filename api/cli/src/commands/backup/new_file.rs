@@ -7,6 +7,8 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use rustix::fs::{Access, AtFlags, CWD, accessat};
+
 use crate::{
     failure::Failure,
     output::{self, shown},
@@ -29,9 +31,7 @@ impl NewFile {
     /// An abandoned unfinished file is removed instead of reused, because it may have a different
     /// owner, wider permissions, hard links, or open readers.
     pub(crate) fn begin(path: &Path) -> io::Result<Option<NewFile>> {
-        let mut unfinished = path.as_os_str().to_owned();
-        unfinished.push(UNFINISHED);
-        let unfinished = PathBuf::from(unfinished);
+        let unfinished = unfinished_path(path);
         loop {
             let mut options = OpenOptions::new();
             let new = options.write(true).create_new(true).mode(0o600);
@@ -68,15 +68,28 @@ impl NewFile {
         }
     }
 
+    /// Predicts the result of [`NewFile::begin`], without creating or removing a file.
+    pub(super) fn is_available(path: &Path) -> io::Result<bool> {
+        let unfinished = unfinished_path(path);
+        match fs::symlink_metadata(&unfinished) {
+            Ok(_) if matches!(inspect(&unfinished)?, Unfinished::InUse) => return Ok(false),
+            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+            _ => {}
+        }
+        accessat(
+            CWD,
+            folder_of(&unfinished),
+            Access::WRITE_OK,
+            AtFlags::EACCESS,
+        )?;
+        Ok(!path.try_exists()?)
+    }
+
     /// Syncs the file to disk and renames it to its final name.
     pub(crate) fn finish(self) -> io::Result<()> {
         self.file.sync_all()?;
         fs::rename(&self.unfinished, &self.path)?;
-        let folder = match self.path.parent() {
-            Some(folder) if folder != Path::new("") => folder,
-            _ => Path::new("."),
-        };
-        match File::open(folder)?.sync_all() {
+        match File::open(folder_of(&self.path))?.sync_all() {
             // Some network file systems can't sync a directory.
             Err(error) if error.kind() == io::ErrorKind::InvalidInput => Ok(()),
             synced => synced,
@@ -108,29 +121,58 @@ pub(crate) fn create_private(file: &Path, data: &[u8]) -> Result<(), Failure> {
 /// Removes an unfinished file, unless a process may still be writing it. Returns true if the file
 /// is gone.
 pub(super) fn remove_abandoned(unfinished: &Path) -> io::Result<bool> {
-    let in_the_way = |error: &dyn std::fmt::Display| {
-        let path = unfinished.display();
-        io::Error::other(format!("cannot replace {path}: {error}"))
+    let file = match inspect(unfinished)? {
+        Unfinished::Missing => return Ok(true),
+        Unfinished::InUse => return Ok(false),
+        Unfinished::Abandoned(file) => file,
     };
+    // A new file may have taken this name before we acquired the lock.
+    if is_file_at_path(&file, unfinished)? {
+        remove(unfinished).map_err(|error| in_the_way(unfinished, error))?;
+    }
+    Ok(true)
+}
+
+enum Unfinished {
+    Missing,
+    InUse,
+    /// Holds the file's lock.
+    Abandoned(File),
+}
+
+fn inspect(unfinished: &Path) -> io::Result<Unfinished> {
     let mut options = OpenOptions::new();
     // NFS grants an exclusive lock only on a file that is open for writing.
     let flags = libc::O_NOFOLLOW | libc::O_NONBLOCK;
     let file = match options.write(true).custom_flags(flags).open(unfinished) {
         Ok(file) => file,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(true),
-        Err(error) => return Err(in_the_way(&error)),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Unfinished::Missing),
+        Err(error) => return Err(in_the_way(unfinished, error)),
     };
     if !file.metadata()?.is_file() {
-        return Err(in_the_way(&"it is not a regular file"));
+        return Err(in_the_way(unfinished, "it is not a regular file"));
     }
-    if file.try_lock().is_err() {
-        return Ok(false);
+    Ok(match file.try_lock() {
+        Ok(()) => Unfinished::Abandoned(file),
+        Err(_) => Unfinished::InUse,
+    })
+}
+
+fn in_the_way(path: &Path, error: impl std::fmt::Display) -> io::Error {
+    io::Error::other(format!("cannot replace {}: {error}", path.display()))
+}
+
+fn unfinished_path(path: &Path) -> PathBuf {
+    let mut unfinished = path.as_os_str().to_owned();
+    unfinished.push(UNFINISHED);
+    unfinished.into()
+}
+
+fn folder_of(path: &Path) -> &Path {
+    match path.parent() {
+        Some(folder) if folder != Path::new("") => folder,
+        _ => Path::new("."),
     }
-    // A new file may have taken this name before we acquired the lock.
-    if is_file_at_path(&file, unfinished)? {
-        remove(unfinished).map_err(|error| in_the_way(&error))?;
-    }
-    Ok(true)
 }
 
 /// Removes a file. Succeeds if another process has already removed it.

@@ -2,14 +2,15 @@
 
 use serde_json::json;
 use waxseal_api_types::ca::{
-    NodeContact, NodeProgress, RootStatus, RotateRequest, RotationMethod, RotationPlan,
-    RotationState,
+    ChangeOptions, NodeContact, NodeProgress, RootStatus, RotateRequest, RotationMethod,
+    RotationPlan, RotationState,
 };
 use waxseal_client::{Client, without_rpc_prefix};
 use waxseal_cluster::counted;
 
 use super::{ROUTE, RotateArgs, print_options};
 use crate::{
+    commands::lost_tokens,
     dry_run,
     failure::Failure,
     output::{self, Format, Table, decode_response, shown},
@@ -46,6 +47,7 @@ pub(super) async fn show(
 /// Older daemons can't plan, but can still list the nodes.
 async fn fetch(client: &Client, body: &RotateRequest) -> Result<RotationPlan, Failure> {
     match client
+        .without_dry_run()
         .post::<_, RotationPlan>(&format!("{ROUTE}/plan"), body)
         .await
     {
@@ -129,31 +131,38 @@ fn print_nodes(status: &RootStatus) -> Result<(), Failure> {
     table.print()
 }
 
+pub(super) async fn dry_run_abort(client: &Client, format: Format) -> Result<(), Failure> {
+    client.post_empty(&format!("{ROUTE}/abort")).await?;
+    let status = client.root_status().await?;
+    let root = status.root_digest;
+    let cancel = format!("cancel the rotation, and keep the root {root}");
+    let leaked = (status.compromised).then(|| "keep trusting the leaked key".to_owned());
+    dry_run::would(format, [cancel].into_iter().chain(leaked))
+}
+
 pub(super) async fn dry_run(
     client: &Client,
     args: &RotateArgs,
     body: &RotateRequest,
 ) -> Result<(), Failure> {
-    let status = client.root_status().await?;
-    if args.abort {
-        if !status.rotating {
-            return Err(Failure::refused("no rotation is in progress"));
-        }
-        let root = &status.root_digest;
-        let action = format!("cancel the rotation, and keep the root {root}");
-        return dry_run::would(args.format, [action]);
-    }
-    let plan = fetch(client, body).await?;
+    let tokens = lost_tokens::preview_new_root(client).await;
+    let path = format!("{ROUTE}/rotate");
+    client.post_ignoring_response(&path, body).await?;
+    let (status, plan) = (client.root_status().await?, fetch(client, body).await?);
     if let Some(error) = plan.error {
         return Err(Failure::refused(error));
     }
+    for warning in &plan.warnings {
+        output::note(format!("warning: {}", shown(warning)));
+    }
+    let options = plan.options.iter().flat_map(describe_options);
     if args.running {
         let action = "change the settings of the rotation in progress".to_owned();
-        return dry_run::would(args.format, [action]);
+        return dry_run::would(args.format, [action].into_iter().chain(options));
     }
-    let change = match plan.method {
-        Some(RotationMethod::SameRoot) => "sign with the CA in --cert, and keep",
-        _ => "replace",
+    let (change, tokens) = match plan.method {
+        Some(RotationMethod::SameRoot) => ("sign with the CA in --cert, and keep", Vec::new()),
+        _ => ("replace", tokens?),
     };
     let actions = [
         format!(
@@ -170,7 +179,25 @@ pub(super) async fn dry_run(
         .must_rejoin
         .iter()
         .map(|node| format!("leave node {node} behind"));
-    dry_run::would(args.format, actions.into_iter().chain(left))
+    let actions = actions.into_iter().chain(tokens).chain(left).chain(options);
+    dry_run::would(args.format, actions)
+}
+
+fn describe_options(options: &ChangeOptions) -> impl Iterator<Item = String> {
+    let late = |at| {
+        format!(
+            "{} the nodes that haven't renewed by {at}",
+            options.laggards
+        )
+    };
+    let pace = |pace| format!("renew {} at a time", counted(pace, "node"));
+    let leaked = "treat the key that is being replaced as compromised";
+    let actions = [
+        options.deadline.as_deref().map(late),
+        options.pace.map(pace),
+        options.compromised.then(|| leaked.to_owned()),
+    ];
+    actions.into_iter().flatten()
 }
 
 /// Counts the nodes that would delay a rotation.

@@ -88,7 +88,7 @@ pub(crate) struct UpdateArgs {
     /// Stop allowing DNS names below this domain
     #[arg(long, value_name = "DOMAIN")]
     dns_suffix_rm: Vec<String>,
-    #[arg(long, help = dry_run::HELP, requires = "trust_domain")]
+    #[arg(long, help = dry_run::HELP)]
     dry_run: bool,
     #[arg(long, value_enum, default_value_t, help = "Output format")]
     format: Format,
@@ -259,21 +259,6 @@ async fn follow_renewal(
 }
 
 async fn update(client: &Client, args: UpdateArgs) -> Result<(), Failure> {
-    if let Some(new) = args.trust_domain.as_ref().filter(|_| args.dry_run) {
-        let old = client.identity_status().await?;
-        let action = match &old.trust_domain {
-            same if same == new => format!("keep the trust domain {same} and its root"),
-            _ if old.tasks > 0 => {
-                return Err(Failure::refused(
-                    "the trust domain can't change while tasks have identities",
-                ));
-            }
-            old => {
-                format!("change the trust domain from {old} to {new}, and replace a generated root")
-            }
-        };
-        return dry_run::would(args.format, [&action, dry_run::OTHER_SETTINGS]);
-    }
     let body = IdentityUpdateRequest {
         trust_domain: args.trust_domain,
         lifetime_secs: args.lifetime,
@@ -284,8 +269,31 @@ async fn update(client: &Client, args: UpdateArgs) -> Result<(), Failure> {
     };
     let path = format!("{ROUTE}/update");
     client.post_ignoring_response(&path, &body).await?;
+    if args.dry_run {
+        let old = client.identity_status().await?;
+        return dry_run::would(args.format, preview_update(&old, body));
+    }
     if body.trust_domain.is_some() {
         warn_about_keys(client).await;
     }
     status(client, args.format).await
+}
+
+fn preview_update(old: &IdentityStatus, request: IdentityUpdateRequest) -> Vec<String> {
+    let domain = request.trust_domain.map(|new| match &old.trust_domain {
+        same if *same == new => format!("keep the trust domain {same} and its root"),
+        old => format!("change the trust domain from {old} to {new}, and replace a generated root"),
+    });
+    let set_lifetime = |what, secs| format!("set the lifetime of {what} to {}", lifetime(secs));
+    let settings = [
+        (old.roots.is_empty()).then(|| "create the root for services".to_owned()),
+        domain,
+        (request.lifetime_secs).map(|secs| set_lifetime("certificates", secs)),
+        (request.jwt_lifetime_secs).map(|secs| set_lifetime("tokens", secs)),
+        (request.issuer).map(|issuer| format!("set the issuer of tokens to {issuer:?}")),
+    ];
+    let added = (request.add_dns_suffixes.iter()).map(|it| format!("allow DNS names below {it}"));
+    let removed = request.remove_dns_suffixes.iter();
+    let removed = removed.map(|it| format!("stop allowing DNS names below {it}"));
+    (settings.into_iter().flatten().chain(added).chain(removed)).collect()
 }

@@ -80,6 +80,8 @@ pub(super) async fn root(client: &Client, args: &RootArgs) -> Result<(), Failure
     }
     let before = client.identity_status().await?;
     let switch = algorithm_switch(&before).filter(|_| args.compromised);
+    let path = format!("{ROUTE}/rotate");
+    client.post_ignoring_response(&path, &body).await?;
     if args.dry_run {
         let tasks = counted(before.tasks, "task");
         let root = format!("replace the root for services, and renew the certificates of {tasks}");
@@ -91,8 +93,6 @@ pub(super) async fn root(client: &Client, args: &RootArgs) -> Result<(), Failure
         ];
         return dry_run::would(args.format, actions.into_iter().flatten());
     }
-    let path = format!("{ROUTE}/rotate");
-    client.post_ignoring_response(&path, &body).await?;
     if args.compromised {
         output::note(format!("the token key was replaced too; {REPUBLISH}"));
     }
@@ -225,7 +225,10 @@ pub(super) async fn jwt(client: &Client, args: &JwtArgs) -> Result<(), Failure> 
         })?;
         body.key = Concealed(key.key_pem());
     }
+    let path = format!("{ROUTE}/rotate-jwt");
+    client.post_ignoring_response(&path, &body).await?;
     if args.dry_run {
+        // This route shows the real state, not the dry run's.
         let status = client.identity_status().await?;
         let next = status
             .jwt_keys
@@ -235,15 +238,10 @@ pub(super) async fn jwt(client: &Client, args: &JwtArgs) -> Result<(), Failure> 
             (Some(id), true) => format!("sign tokens with key {id}, and retire the current key"),
             (Some(id), false) => format!("publish a new key in place of the unused key {id}"),
             (None, false) => "publish a new key".to_owned(),
-            (None, true) => {
-                let failure = Failure::refused("no new key has been published");
-                return Err(failure.hint("run this command without --activate first"));
-            }
+            (None, true) => "sign tokens with the next key, and retire the current key".to_owned(),
         };
         return dry_run::would(args.format, [action]);
     }
-    let path = format!("{ROUTE}/rotate-jwt");
-    client.post_ignoring_response(&path, &body).await?;
     warn_about_keys(client).await;
     let status = client.identity_status().await?;
     let is = |state: KeyState, algorithm: &str| {

@@ -44,6 +44,7 @@ pub(super) async fn run(client: &Client, args: RotateArgs) -> Result<(), Failure
         warn_about_keys(client).await;
         return Ok(());
     }
+    client.post_empty(&rotation_path(args.once)).await?;
     let progress = client.network_keys().await?;
     let keys = if args.once {
         "the oldest network key"
@@ -56,13 +57,16 @@ pub(super) async fn run(client: &Client, args: RotateArgs) -> Result<(), Failure
     dry_run::would(args.format, actions)
 }
 
+fn rotation_path(once: bool) -> String {
+    format!("{ROTATE}?all={}", !once)
+}
+
 pub(crate) async fn rotate(
     client: &Client,
     once: bool,
     flags: WaitFlags,
 ) -> Result<Value, Failure> {
-    let path = format!("{ROTATE}?all={}", !once);
-    let rotated: NetworkKeyRotation = client.post_for(&path).await?;
+    let rotated: NetworkKeyRotation = client.post_for(&rotation_path(once)).await?;
     let mut result = json!(rotated);
     if !rotated.all || flags.detach {
         if !rotated.all && !once {

@@ -37,7 +37,7 @@ pub(crate) struct Args {
     /// Don't ask for confirmation, even if containers have to restart
     #[arg(short, long, requires = "change")]
     yes: bool,
-    #[arg(long, help = dry_run::HELP, requires = "change")]
+    #[arg(long, help = dry_run::HELP)]
     dry_run: bool,
     #[arg(long, value_enum, default_value_t, help = "Output format")]
     format: Format,
@@ -61,7 +61,7 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
         dry_run: true,
         restart_containers: false,
     };
-    let plan: NodeAddresses = client.post(ROUTE, &request).await?;
+    let plan: NodeAddresses = client.without_dry_run().post(ROUTE, &request).await?;
     print_notes(&plan);
     if args.dry_run {
         let mut actions = vec![

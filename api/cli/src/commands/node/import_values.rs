@@ -16,7 +16,7 @@ use waxseal_api_types::{
     nodes::{ApproveRequest, ReturningNode, Returns, UnsavedValue},
     versions::{RestoredTask, VersionUpdate, VersionsRequest},
 };
-use waxseal_client::Client;
+use waxseal_client::{Client, Coverage};
 use waxseal_cluster::versions::STACK_LABEL;
 
 use super::{
@@ -110,37 +110,41 @@ pub(super) async fn run(client: &Client, args: &Args) -> Result<(), Failure> {
     for problem in &plan.problems {
         output::note(format!("warning: {}", shown(problem)));
     }
-    if args.dry_run {
-        let saves = plan
-            .saves
-            .iter()
-            .map(|save| format!("save {}", save.describe()));
-        let approval = "approve each of these nodes once all of its values are saved".to_owned();
-        return dry_run::would(Format::Table, saves.chain([approval]));
-    }
     let mut created = BTreeSet::new();
+    let verb = if args.dry_run { "would save" } else { "saved" };
+    let has_responses = client.coverage().await != Coverage::Unsupported;
     for save in &plan.saves {
         let missing = (save.awaited)
             .filter(|value| !value.exists && created.insert((value.is_config, &value.name)));
         match missing {
+            _ if !has_responses => {}
             Some(value) => create(client, value, &save.exported.data).await?,
             None => update(client, save).await?,
         }
-        output::line(format!("saved {}", save.describe()))?;
+        output::line(format!("{verb} {}", save.describe()))?;
     }
     if plan.saves.is_empty() {
-        output::line(
-            "saved nothing; to save a value that the managers don't list, add --unlisted NAME",
-        )?;
+        output::line(format!(
+            "{verb} nothing; to save a value that the managers don't list, add --unlisted NAME"
+        ))?;
     }
-    let has_waiting = release_nodes(client, &exports, &plan).await?;
+    let mut has_waiting = false;
+    if client.coverage().await == Coverage::Complete {
+        has_waiting = release_nodes(client, &exports, &plan).await?;
+    } else {
+        let approval = "approve each of these nodes once all of its values are saved";
+        dry_run::would(Format::Table, [approval])?;
+    }
     if has_waiting || !plan.problems.is_empty() {
         return Err(
             Failure::refused("some of these nodes' values may still be unsaved")
                 .hint("keep the files, and follow the steps above"),
         );
     }
-    if !plan.saves.is_empty() && args.files.iter().any(|path| path != Path::new("-")) {
+    if !args.dry_run
+        && !plan.saves.is_empty()
+        && args.files.iter().any(|path| path != Path::new("-"))
+    {
         output::note("create a backup, and then delete every copy of the unencrypted files");
     }
     Ok(())
@@ -372,7 +376,13 @@ async fn release_nodes(
                 key: String::new(),
                 discard_unsaved: !node.is_saved(),
             };
-            returns::approve_node(client, &node.node_id, &request).await?;
+            if client.is_dry_run() {
+                let path = returns::approval_path(&node.node_id);
+                client.post_ignoring_response(&path, &request).await?;
+                dry_run::would(Format::Table, [format!("approve node {}", node.node_id)])?;
+            } else {
+                returns::approve_node(client, &node.node_id, &request).await?;
+            }
         }
     }
     unsaved::explain(&returns)?;

@@ -11,7 +11,7 @@ pub(crate) mod unsaved;
 
 use clap::Subcommand;
 use serde_json::{Value, json};
-use waxseal_api_types::docker::{Node, NodeRole, NodeState};
+use waxseal_api_types::docker::{Node, NodeRole};
 use waxseal_client::{Client, segment};
 use waxseal_cluster::{rounded_duration, shell_word};
 
@@ -100,7 +100,7 @@ pub(crate) struct UpdateArgs {
     /// Node name, ID, or ID prefix, or self for this node
     #[arg(value_name = "NODE")]
     node: String,
-    #[arg(long, help = dry_run::HELP, requires = "role")]
+    #[arg(long, help = dry_run::HELP)]
     dry_run: bool,
     #[arg(long, value_enum, default_value_t, help = "Output format")]
     format: Format,
@@ -178,11 +178,10 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<(), Failure
         Command::Ls(args) => list(client, args).await,
         Command::Inspect(args) => inspect(client, args).await,
         Command::Update(args) => update(client, args).await,
-        Command::Promote(args) => change_roles(client, &args.nodes, NodeRole::Manager).await,
-        Command::Demote(args) if args.dry_run => {
-            preview_roles(client, &args.common.nodes, NodeRole::Worker, Format::Table).await
+        Command::Promote(args) => change_roles(client, &args.nodes, NodeRole::Manager, false).await,
+        Command::Demote(args) => {
+            change_roles(client, &args.common.nodes, NodeRole::Worker, args.dry_run).await
         }
-        Command::Demote(args) => change_roles(client, &args.common.nodes, NodeRole::Worker).await,
         Command::Rm(args) => remove(client, &args).await,
         Command::Ps(args) => ps(client, args).await,
         Command::Renew(args) => renew::run(client, args).await,
@@ -324,10 +323,10 @@ fn print(node: &Node) -> Result<(), Failure> {
 async fn update(client: &Client, args: UpdateArgs) -> Result<(), Failure> {
     let mut node = read(client, &args.node).await?;
     let old_role = node.spec.role.clone();
-    if let Some(availability) = args.availability {
+    if let Some(availability) = args.availability.clone() {
         node.spec.availability = availability.into();
     }
-    if let Some(role) = args.role {
+    if let Some(role) = args.role.clone() {
         node.spec.role = role.into();
     }
     let labels = &mut node.spec.labels;
@@ -342,14 +341,10 @@ async fn update(client: &Client, args: UpdateArgs) -> Result<(), Failure> {
             );
         }
     }
-    if args.dry_run {
-        let availability = &node.spec.availability;
-        output::note(shown(&format!(
-            "the node's availability would be {availability}, and any label changes would apply"
-        )));
-        return preview_roles(client, &[args.node], node.spec.role, args.format).await;
-    }
     client.update_node(&node).await?;
+    if args.dry_run {
+        return dry_run::would(args.format, preview_update(&args, &old_role, &node));
+    }
     let role = &node.spec.role;
     if *role != old_role {
         output::note(shown(&format!("{} is becoming a {role}", args.node)));
@@ -363,24 +358,6 @@ async fn update(client: &Client, args: UpdateArgs) -> Result<(), Failure> {
 }
 
 async fn remove(client: &Client, args: &RemoveArgs) -> Result<(), Failure> {
-    let check = async |name: &str| {
-        let node = client.node(name).await?;
-        if node.is_manager() {
-            let failure = Failure::refused(format!("node {name} is a manager"));
-            return Err(failure.hint("run `waxseal node demote` first"));
-        }
-        if matches!(
-            node.status.state,
-            NodeState::Ready | NodeState::Disconnected
-        ) && !args.force
-        {
-            let failure = Failure::refused(format!("node {name} is not down"));
-            return Err(
-                failure.hint("run `waxseal swarm leave` on that node first, or add --force")
-            );
-        }
-        Ok(())
-    };
     let query = if args.force { "?force=1" } else { "" };
     let remove = async |name: &str| {
         Ok(client
@@ -394,52 +371,40 @@ async fn remove(client: &Client, args: &RemoveArgs) -> Result<(), Failure> {
     // Only Waxseal's managers know which workers used to be managers.
     let former = async || Some(client.cluster_keys().await.ok()?.former_managers.len());
     let (before, tokens) = (former().await, ManagerTokens::read(client).await);
-    let outcome = removal.each(&args.nodes, check, remove).await;
-    tokens.report_losses(client).await;
+    let outcome = removal.each(&args.nodes, remove).await;
+    let reported = tokens.report_losses(client).await;
     if before > Some(0) && former().await < before {
         output::note(SUGGESTION);
         warn_about_keys(client).await;
     }
-    outcome
+    outcome.and(reported)
 }
 
-async fn preview_roles(
-    client: &Client,
-    names: &[String],
-    role: NodeRole,
-    format: Format,
-) -> Result<(), Failure> {
-    let mut managers = client.nodes().await?;
-    managers.retain(|node| node.spec.role == NodeRole::Manager);
-    let mut actions = Vec::new();
-    for name in names {
-        let node = read(client, name).await?;
-        actions.push(if node.spec.role == role {
-            format!("keep {name} as a {role}")
-        } else if role == NodeRole::Manager {
-            format!("promote {name}")
-        } else {
-            managers.retain(|other| other.id != node.id);
-            if managers.is_empty() {
-                let failure = Failure::refused(format!("{name} is the last manager"));
-                return Err(failure.hint("promote another node first with `waxseal node promote`"));
-            }
-            if dry_run::loses_quorum(client, dry_run::Loss::Removed, |manager| {
-                managers.iter().all(|kept| kept.id != manager.node_id)
-            })
-            .await?
-            {
-                return Err(dry_run::quorum_failure(name));
-            }
-            format!("demote {name}, and delete its copy of the cluster state")
-        });
-    }
-    dry_run::would(format, actions)
+fn preview_update(args: &UpdateArgs, old_role: &NodeRole, node: &Node) -> Vec<String> {
+    let name = &args.node;
+    let mut actions = vec![match &node.spec.role {
+        role if role == old_role => format!("keep {name} as a {role}"),
+        NodeRole::Manager => format!("promote {name}"),
+        _ => preview_demotion(name),
+    }];
+    actions.extend((args.availability.iter()).map(|it| format!("set its availability to {it}")));
+    actions.extend((args.label_add.iter()).map(|it| format!("set its label {it}")));
+    actions.extend((args.label_rm.iter()).map(|it| format!("remove its label {it}")));
+    actions
+}
+
+fn preview_demotion(name: &str) -> String {
+    format!("demote {name}, and delete its copy of the cluster state")
 }
 
 /// Requests a role change. The daemon responds to a demotion once the node is out of the Raft
 /// group, or else explains what the demotion is waiting for.
-async fn change_roles(client: &Client, nodes: &[String], role: NodeRole) -> Result<(), Failure> {
+async fn change_roles(
+    client: &Client,
+    nodes: &[String],
+    role: NodeRole,
+    is_dry_run: bool,
+) -> Result<(), Failure> {
     let mut demoted = false;
     let mut nodes: Vec<_> = nodes.iter().collect();
     if role == NodeRole::Worker && nodes.len() > 1 {
@@ -453,11 +418,20 @@ async fn change_roles(client: &Client, nodes: &[String], role: NodeRole) -> Resu
         let mut node = read(client, wanted).await?;
         let is_waiting = role == NodeRole::Worker && node.manager_status.is_some();
         if node.spec.role == role && !is_waiting {
-            output::line(format!("{} is already a {role}", shown(wanted)))?;
+            let state = if is_dry_run {
+                "would remain"
+            } else {
+                "is already"
+            };
+            output::line(format!("{} {state} a {role}", shown(wanted)))?;
             continue;
         }
         node.spec.role = role.clone();
         client.update_node(&node).await?;
+        if is_dry_run {
+            dry_run::would(Format::Table, [preview_demotion(wanted)])?;
+            continue;
+        }
         output::line(format!("{} is becoming a {role}", shown(wanted)))?;
         demoted |= role == NodeRole::Worker;
     }

@@ -21,6 +21,7 @@ use crate::{
 };
 
 const ROUTE: &str = "/waxseal/v1/returns";
+const APPROVE_RESTORED: &str = "/waxseal/v1/returns/approve-restored";
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct ListArgs {
@@ -53,6 +54,15 @@ pub(crate) struct ApproveArgs {
     dry_run: bool,
     #[arg(long, value_enum, default_value_t, help = "Output format")]
     format: Format,
+}
+
+impl ApproveArgs {
+    fn request(&self) -> ApproveRequest {
+        ApproveRequest {
+            key: self.key.clone().unwrap_or_default(),
+            discard_unsaved: self.discard_unsaved,
+        }
+    }
 }
 
 #[derive(Debug, clap::Args)]
@@ -165,13 +175,13 @@ fn window_text(secs: u64) -> String {
 }
 
 pub(super) async fn approve(client: &Client, args: ApproveArgs) -> Result<(), Failure> {
-    if args.dry_run {
-        return preview_approval(client, &args).await;
-    }
     if !args.discard_unsaved {
-        unsaved::confirm_approval(client, args.node.as_deref(), args.yes).await?;
+        unsaved::confirm_approval(client, args.node.as_deref(), args.yes || args.dry_run).await?;
     } else if let Ok(returns) = client.returns().await {
         unsaved::warn_not_current(&returns);
+    }
+    if args.dry_run {
+        return preview_approval(client, &args).await;
     }
     let mut result = args.format.aside(approve_nodes(client, &args)).await?;
     if args.discard_unsaved {
@@ -196,31 +206,25 @@ pub(super) async fn approve(client: &Client, args: ApproveArgs) -> Result<(), Fa
 
 async fn preview_approval(client: &Client, args: &ApproveArgs) -> Result<(), Failure> {
     let mut returns = client.returns().await?;
-    if let Some(name) = &args.node {
-        // A removed node is listed until its values are saved or discarded.
-        let mut listed = returns.nodes.iter();
-        let listed = listed.find(|node| [&node.node_id, &node.hostname].contains(&name));
-        let id = match (client.node(name).await, listed) {
-            (Ok(found), _) => found.id,
-            (Err(_), Some(listed)) if listed.may_rejoin => listed.node_id.clone(),
-            (Err(error), _) => return Err(error.into()),
-        };
-        returns.nodes.retain(|node| {
-            let is_waiting = node.waiting.is_some() || node.restored || node.has_values();
-            is_waiting && id == node.node_id
-        });
-    } else {
-        returns.nodes.retain(|node| {
-            (node.restored || node.has_values() && node.is_saved()) && !has_unverified_key(node)
-        });
-    }
-    unsaved::warn_unreported(&returns);
+    // A daemon that has no dry runs doesn't say which nodes it would approve.
+    let approved = match &args.node {
+        Some(node) => {
+            let approval: Option<Approval> =
+                client.post(&approval_path(node), &args.request()).await?;
+            approval.map(|approval| vec![approval.node_id])
+        }
+        None => {
+            let approvals: Option<Approvals> = client.post_for(APPROVE_RESTORED).await?;
+            approvals.map(|approvals| approvals.node_ids)
+        }
+    };
+    returns.nodes.retain(|node| match (&approved, &args.node) {
+        (Some(ids), _) => ids.contains(&node.node_id),
+        (None, Some(name)) => node.node_id.starts_with(name) || node.hostname == *name,
+        (None, None) => node.restored || node.has_values() && node.is_saved(),
+    });
     let mut actions = Vec::new();
     for node in &returns.nodes {
-        if !node.is_saved() && !node.restored && node.waiting.is_none() && !args.discard_unsaved {
-            let failure = Failure::refused("the node may have the only copy of some values");
-            return Err(failure.hint("run `waxseal node returns` to see how to save them"));
-        }
         actions.push(format!("approve node {} ({})", node.node_id, node.hostname));
         let lost = node
             .unsaved_values
@@ -240,10 +244,6 @@ async fn preview_approval(client: &Client, args: &ApproveArgs) -> Result<(), Fai
         let unreported = "discard any unsaved values that aren't listed here";
         actions.push(unreported.to_owned());
     }
-    if let Some(node) = args.node.as_ref().filter(|_| actions.is_empty()) {
-        let failure = Failure::refused(format!("node {} isn't waiting to rejoin", shown(node)));
-        return Err(failure.hint("run `waxseal node returns` to see the nodes that are"));
-    }
     if actions.is_empty() {
         actions.push("approve nothing, because no such node is waiting".to_owned());
     }
@@ -251,9 +251,7 @@ async fn preview_approval(client: &Client, args: &ApproveArgs) -> Result<(), Fai
 }
 
 pub(crate) async fn approve_restored(client: &Client) -> Result<Vec<String>, Failure> {
-    let Approvals { node_ids } = client
-        .post_for(&format!("{ROUTE}/approve-restored"))
-        .await?;
+    let Approvals { node_ids } = client.post_for(APPROVE_RESTORED).await?;
     match node_ids.len() {
         0 => output::line("no nodes are waiting for approval after a restore"),
         count => output::line(format!(
@@ -280,11 +278,11 @@ async fn approve_nodes(client: &Client, args: &ApproveArgs) -> Result<serde_json
     let Some(node) = &args.node else {
         return Ok(json!({"node_ids": approve_restored(client).await?}));
     };
-    let body = ApproveRequest {
-        key: args.key.clone().unwrap_or_default(),
-        discard_unsaved: args.discard_unsaved,
-    };
-    approve_node(client, node, &body).await
+    approve_node(client, node, &args.request()).await
+}
+
+pub(super) fn approval_path(node: &str) -> String {
+    format!("/waxseal/v1/nodes/{}/approve", segment(node))
 }
 
 pub(super) async fn approve_node(
@@ -292,8 +290,7 @@ pub(super) async fn approve_node(
     node: &str,
     body: &ApproveRequest,
 ) -> Result<serde_json::Value, Failure> {
-    let path = format!("/waxseal/v1/nodes/{}/approve", segment(node));
-    let Approval { node_id, key, addr } = client.post(&path, body).await?;
+    let Approval { node_id, key, addr } = client.post(&approval_path(node), body).await?;
     if key.is_empty() {
         return output::line(format!(
             "approved {}; reconnecting takes a few seconds",

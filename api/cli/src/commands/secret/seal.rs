@@ -66,7 +66,7 @@ pub(crate) struct KeyArgs {
     /// Print only the keys
     #[arg(short, long, conflicts_with = "remove")]
     quiet: bool,
-    #[arg(long, help = dry_run::HELP, requires = "action", conflicts_with = "all")]
+    #[arg(long, help = dry_run::HELP)]
     dry_run: bool,
     #[arg(
         long,
@@ -139,9 +139,6 @@ impl SealArgs {
 }
 
 pub(super) async fn keys(client: &Client, args: KeyArgs) -> Result<(), Failure> {
-    if args.dry_run {
-        return preview(client, &args).await;
-    }
     if let Some(key) = args.remove {
         parse_key(&key)?;
         let change = KeyChange {
@@ -149,6 +146,12 @@ pub(super) async fn keys(client: &Client, args: KeyArgs) -> Result<(), Failure> 
             ..KeyChange::default()
         };
         client.post_ignoring_response(KEYS_ROUTE, &change).await?;
+        if args.dry_run {
+            let key = key.trim();
+            let action =
+                format!("erase the key {key}, so that files sealed with it can't be deployed");
+            return dry_run::would(args.format, [action]);
+        }
         output::note(
             "Removed the key. Existing secrets keep their values, but you can no longer deploy \
              files\nthat were sealed with it. Earlier backups still contain the key, so run\n`waxseal backup create`.",
@@ -160,6 +163,11 @@ pub(super) async fn keys(client: &Client, args: KeyArgs) -> Result<(), Failure> 
             rotate_sealing_key: true,
             ..KeyChange::default()
         };
+        if args.dry_run {
+            client.post_ignoring_response(KEYS_ROUTE, &change).await?;
+            let action = "generate a new key, and keep the current one for existing files";
+            return dry_run::would(args.format, [action]);
+        }
         client.post(KEYS_ROUTE, &change).await?
     } else {
         client.secret_keys().await?
@@ -191,29 +199,6 @@ The previous keys still open existing files. Next steps:
         );
     }
     Ok(())
-}
-
-async fn preview(client: &Client, args: &KeyArgs) -> Result<(), Failure> {
-    let Some(key) = &args.remove else {
-        client.secret_keys().await?;
-        let action = "generate a new key, and keep the current one for existing files";
-        return dry_run::would(args.format, [action]);
-    };
-    parse_key(key)?;
-    let (key, keys) = (key.trim(), client.secret_keys().await?);
-    let mut keys = keys.sealing_keys.iter();
-    match keys.position(|sealing_key| sealing_key.public_key.eq_ignore_ascii_case(key)) {
-        None => Err(Failure::refused("the cluster doesn't have this key")
-            .hint("run `waxseal secret seal-key --all` to list the keys")),
-        Some(0) => Err(Failure::refused("the current key can't be removed")
-            .hint("run `waxseal secret seal-key --rotate` first")),
-        Some(_) => dry_run::would(
-            args.format,
-            [format!(
-                "erase the key {key}, so that files sealed with it can't be deployed"
-            )],
-        ),
-    }
 }
 
 /// Describes a key by its position in the list.

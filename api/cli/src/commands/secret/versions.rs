@@ -14,7 +14,7 @@ use waxseal_api_types::{
         VersionsRequest,
     },
 };
-use waxseal_client::{Client, Error, segment};
+use waxseal_client::{Client, Coverage, Error, segment};
 use waxseal_cluster::counted;
 
 use super::kind::{Kind, SECRET};
@@ -177,7 +177,8 @@ pub(crate) async fn update(client: &Client, kind: Kind, args: UpdateArgs) -> Res
         dry_run: args.dry_run,
         ..args.rollout.request(updates)
     };
-    let sent = send(client, kind, &request).await;
+    // The request has its own dry run, which reports the outcomes.
+    let sent = send(&client.without_dry_run(), kind, &request).await;
     let current = sent.map_err(|error| suggest_create(error, kind, args.create))?;
     if args.dry_run {
         return args.wait.format.print(&current, || {
@@ -286,16 +287,22 @@ pub(crate) async fn prune(client: &Client, kind: Kind, args: PruneArgs) -> Resul
         before.push(decode_response(read(client, kind, name).await?)?);
     }
     let keep = args.keep.max(1) as usize;
-    if args.dry_run {
-        return dry_run::would(args.format, before.iter().map(|it| prune_preview(it, keep)));
-    }
     let updates = args.names.into_iter().map(|name| VersionUpdate {
         name,
         keep: Some(args.keep),
         ..VersionUpdate::default()
     });
     let request = RolloutArgs::default().request(updates.collect());
-    send(client, kind, &request).await?;
+    client
+        .post_ignoring_response(&route(kind), &request)
+        .await?;
+    if args.dry_run {
+        let mut actions = Vec::new();
+        for found in &before {
+            actions.push(preview_prune(client, kind, found, keep).await?);
+        }
+        return dry_run::would(args.format, actions);
+    }
     let mut results = Vec::new();
     for Versions {
         id, name, versions, ..
@@ -355,21 +362,28 @@ fn explain_kept(left: &Versions, keep: usize) -> Vec<String> {
     reasons
 }
 
-/// The managers keep the best rollback targets, which the API doesn't rank. So this lists the
-/// versions that they choose from.
-fn prune_preview(found: &Versions, keep: usize) -> String {
-    let is_unused =
-        |version: &&StoredVersion| version.version != found.version && version.tasks == 0;
-    let unused = found.versions.iter().filter(is_unused);
-    let surplus = found.versions.len().saturating_sub(keep);
-    match surplus.min(unused.clone().count()) {
-        0 => format!("delete no versions of {}", found.name),
-        count => format!(
-            "delete up to {count} of these versions of {}: {}",
-            found.name,
-            numbers(unused)
-        ),
+/// Compares an object's versions before and after a dry run.
+async fn preview_prune(
+    client: &Client,
+    kind: Kind,
+    before: &Versions,
+    keep: usize,
+) -> Result<String, Failure> {
+    let name = &before.name;
+    let left: Versions = decode_response(read(client, kind, &before.id).await?)?;
+    if client.coverage().await != Coverage::Complete {
+        return Ok(format!(
+            "delete the unused versions of {name} beyond {keep}"
+        ));
     }
+    for reason in explain_kept(&left, keep) {
+        output::note(format!("{}: would have {reason}", shown(name)));
+    }
+    let is_gone = |old: &&StoredVersion| left.versions.iter().all(|it| it.version != old.version);
+    Ok(match numbers(before.versions.iter().filter(is_gone)) {
+        none if none.is_empty() => format!("delete no versions of {name}"),
+        numbers => format!("delete these versions of {name}: {numbers}"),
+    })
 }
 
 fn numbers<'a>(versions: impl Iterator<Item = &'a StoredVersion>) -> String {
@@ -384,8 +398,11 @@ async fn send(
     kind: Kind,
     request: &VersionsRequest,
 ) -> Result<Vec<CurrentVersion>, Error> {
-    let path = format!("/waxseal/v1{}/versions", kind.route);
-    client.post(&path, request).await
+    client.post(&route(kind), request).await
+}
+
+fn route(kind: Kind) -> String {
+    format!("/waxseal/v1{}/versions", kind.route)
 }
 
 pub(crate) async fn read(client: &Client, kind: Kind, name: &str) -> Result<Value, Failure> {

@@ -19,7 +19,7 @@ use waxseal_api_types::docker::{ServiceMode, Warnings};
 use waxseal_client::Client;
 
 use crate::{
-    commands::batch::{Removal, exists},
+    commands::batch::Removal,
     dry_run,
     failure::Failure,
     output::{Format, note, shown},
@@ -82,8 +82,7 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<(), Failure
                 action: ["remove service", "removed service"],
                 dry_run: args.dry_run,
             };
-            let check = async |name: &str| exists(client, ROUTE, name).await;
-            removal.delete(client, ROUTE, &args.services, check).await
+            removal.delete(client, ROUTE, &args.services).await
         }
     }
 }

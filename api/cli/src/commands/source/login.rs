@@ -33,35 +33,28 @@ pub(crate) struct KeyArgs {
     /// Start signing logins with the next key, and erase the current one
     #[arg(long, conflicts_with = "rotate")]
     activate: bool,
-    #[arg(long, help = dry_run::HELP, requires = "change")]
+    #[arg(long, help = dry_run::HELP)]
     dry_run: bool,
     #[arg(long, value_enum, default_value_t, help = "Output format")]
     format: Format,
 }
 
 pub(super) async fn keys(client: &Client, args: KeyArgs) -> Result<(), Failure> {
-    if args.dry_run {
-        let keys = client.secret_keys().await?;
-        let action = match (args.activate, keys.next_login_key.is_empty()) {
-            (true, false) => "sign logins with the next key, and erase the current key",
-            (false, true) => "generate the next key",
-            (false, false) => {
-                return Err(Failure::refused("the next key already exists")
-                    .hint("to start using it, run `waxseal source key --activate`"));
-            }
-            (true, true) => {
-                return Err(Failure::refused("there is no next key")
-                    .hint("run `waxseal source key --rotate` first"));
-            }
-        };
-        return dry_run::would(args.format, [action]);
-    }
     let keys: SecretKeys = if args.rotate || args.activate {
         let change = KeyChange {
             rotate_login_key: args.rotate,
             activate_login_key: args.activate,
             ..KeyChange::default()
         };
+        if args.dry_run {
+            client.post_ignoring_response(KEYS_ROUTE, &change).await?;
+            let action = if args.activate {
+                "sign logins with the next key, and erase the current key"
+            } else {
+                "generate the next key"
+            };
+            return dry_run::would(args.format, [action]);
+        }
         client.post(KEYS_ROUTE, &change).await?
     } else {
         client.secret_keys().await?

@@ -10,7 +10,7 @@ use clap::{ArgGroup, Subcommand, builder::NonEmptyStringValueParser};
 use serde_json::Value;
 use waxseal_api_types::sources::{RefreshStatus, Source, SourceGrant, SourceRequest};
 use waxseal_client::{Client, segment};
-use waxseal_cluster::{counted, exact_duration, shell_word};
+use waxseal_cluster::{exact_duration, shell_word};
 
 use self::settings::SettingFlags;
 use crate::{
@@ -269,18 +269,11 @@ async fn update(client: &Client, args: UpdateArgs) -> Result<(), Failure> {
 }
 
 async fn remove(client: &Client, args: RemoveArgs) -> Result<(), Failure> {
-    let check = async |name: &str| match client.get_one::<Source>(ROUTE, name).await?.secrets {
-        0 => Ok(()),
-        count => Err(Failure::refused(format!(
-            "source {name} is in use by {}",
-            counted(count, "secret")
-        ))),
-    };
     let removal = Removal {
         action: ["remove source", "removed source"],
         dry_run: args.dry_run,
     };
-    removal.delete(client, ROUTE, &args.names, check).await
+    removal.delete(client, ROUTE, &args.names).await
 }
 
 async fn send_update(

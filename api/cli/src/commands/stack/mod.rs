@@ -110,13 +110,13 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<(), Failure
 async fn release(client: &Client, name: &str, dry_run: bool) -> Result<(), Failure> {
     let path = format!("{ROUTE}/{}/release", segment(name));
     let preview: Result<ReleasePreview, _> = client.get(&path).await;
+    // An older daemon has no preview, and the removal reports any other error itself.
+    client.delete(&format!("{ROUTE}/{}", segment(name))).await?;
     if dry_run {
         let mut lines = preview?.consequences.into_iter();
         output::note(shown(&format!("would release stack {name}")));
         return lines.try_for_each(|line| output::line(shown(&line)));
     }
-    // An older daemon has no preview, and the removal reports any other error itself.
-    client.delete(&format!("{ROUTE}/{}", segment(name))).await?;
     output::line(shown(name))?;
     output::note(shown(&format!("released stack {name}")));
     for consequence in preview.unwrap_or_default().consequences {
@@ -142,7 +142,7 @@ async fn confine(client: &Client, args: ConfineArgs) -> Result<(), Failure> {
     }
     // Start with a dry run, because its report is easier to read than an error message.
     let path = format!("{ROUTE}/{}", segment(&args.name));
-    let mut raw: Value = client.post(&path, &request).await?;
+    let mut raw: Value = client.without_dry_run().post(&path, &request).await?;
     let mut result: ConfineResult = decode_response(raw.clone())?;
     if !args.dry_run && result.violations.is_empty() {
         request.dry_run = false;

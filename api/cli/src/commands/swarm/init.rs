@@ -4,6 +4,7 @@ use std::path::PathBuf;
 
 use serde::Serialize;
 use serde_json::{Value, json};
+use waxseal_api_types::docker::LocalNodeState;
 use waxseal_client::Client;
 
 use super::{AddressFlags, delivery, is_auto_locked, settings::SettingFlags};
@@ -16,6 +17,8 @@ use crate::{
     input::signing_pair,
     output::{self, Format, shown},
 };
+
+const ROUTE: &str = "/swarm/init";
 
 /// Create a cluster with this node as its first manager
 #[derive(Debug, clap::Args)]
@@ -46,7 +49,7 @@ pub(crate) struct Args {
     /// with its current cluster state
     #[arg(long)]
     force_new_cluster: bool,
-    #[arg(long, help = dry_run::HELP, requires = "force_new_cluster")]
+    #[arg(long, help = dry_run::HELP)]
     dry_run: bool,
     #[arg(long, value_enum, default_value_t, help = "Output format")]
     format: Format,
@@ -66,25 +69,44 @@ pub(crate) struct Init {
 
 /// Creates a cluster and returns this node's ID.
 pub(crate) async fn create(client: &Client, init: &Init) -> Result<String, Failure> {
-    Ok(client.post("/swarm/init", init).await?)
+    Ok(client.post(ROUTE, init).await?)
 }
 
 pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
-    if !args.dry_run {
-        let format = args.format;
-        let steps = async |result: &mut Value| initialize(client, args, result).await;
-        return delivery::report(client, format, steps).await;
+    let init = request(&args)?;
+    if args.dry_run {
+        let tried = client.post_ignoring_response(ROUTE, &init).await;
+        tried.map_err(|error| suggest_address(error.into()))?;
+        return dry_run::would(args.format, preview(client, &args).await?);
     }
-    // This route works without a quorum.
-    let group = client.managers().await?;
-    let others = group.managers.iter().filter(|manager| !manager.is_self);
-    let others =
-        others.map(|manager| format!("remove manager {} ({})", manager.node_id, manager.hostname));
-    let own = "make this node the only manager, and lose any changes that it hasn't received";
-    dry_run::would(args.format, others.chain([own.to_owned()]))
+    let steps = async |result: &mut Value| initialize(client, &args, &init, result).await;
+    delivery::report(client, args.format, steps).await
 }
 
-async fn initialize(client: &Client, args: Args, result: &mut Value) -> Result<(), Failure> {
+async fn preview(client: &Client, args: &Args) -> Result<Vec<String>, Failure> {
+    let mut actions = Vec::new();
+    if args.force_new_cluster && client.status().await?.state != LocalNodeState::Inactive {
+        // This route works without a quorum.
+        let group = client.managers().await?;
+        let others = group.managers.iter().filter(|manager| !manager.is_self);
+        actions.extend(others.map(|it| format!("remove manager {} ({})", it.node_id, it.hostname)));
+        let own = "make this node the only manager, and lose any changes that it hasn't received";
+        actions.push(own.to_owned());
+    } else {
+        actions.push("create a cluster with this node as its first manager".to_owned());
+    }
+    let advertise = Some(&args.addresses.advertise_addr).filter(|it| !it.is_empty());
+    actions.extend(advertise.map(|address| format!("advertise {address}")));
+    actions.extend((args.autolock == Some(true)).then(|| "turn autolock on".to_owned()));
+    actions.extend(
+        (args.availability.iter()).map(|it| format!("set this node's availability to {it}")),
+    );
+    actions.extend((args.ca_cert.iter()).map(|it| format!("sign with the CA in {}", it.display())));
+    actions.extend(args.settings.preview());
+    Ok(actions)
+}
+
+fn request(args: &Args) -> Result<Init, Failure> {
     let mut spec = json!({});
     args.settings.write(&mut spec);
     if let (Some(cert), Some(key)) = (&args.ca_cert, &args.ca_key) {
@@ -96,34 +118,40 @@ async fn initialize(client: &Client, args: Args, result: &mut Value) -> Result<(
         spec["CAConfig"]["SigningCACert"] = pair.cert_pem.into();
         spec["CAConfig"]["SigningCAKey"] = pair.key_pem.as_str().into();
     }
-    let is_drained = args.availability.as_deref() == Some("drain");
-    let init = Init {
-        listen_addr: args.addresses.listen_addr,
-        advertise_addr: args.addresses.advertise_addr,
+    Ok(Init {
+        listen_addr: args.addresses.listen_addr.clone(),
+        advertise_addr: args.addresses.advertise_addr.clone(),
         force_new_cluster: args.force_new_cluster,
         spec,
         auto_lock_managers: args.autolock == Some(true),
-        availability: args.availability.unwrap_or_default(),
-    };
-    let mut created = create(client, &init).await;
+        availability: args.availability.clone().unwrap_or_default(),
+    })
+}
+
+fn suggest_address(failure: Failure) -> Failure {
+    let addresses = [
+        "could not choose an IP address",
+        "could not find the system's IP address",
+    ];
+    if (addresses.iter()).any(|text| failure.message.starts_with(text)) {
+        failure.hint("specify an address with --advertise-addr")
+    } else {
+        failure
+    }
+}
+
+async fn initialize(
+    client: &Client,
+    args: &Args,
+    init: &Init,
+    result: &mut Value,
+) -> Result<(), Failure> {
+    let mut created = create(client, init).await;
     // After a failure, the key would belong to an existing cluster that only a recovery changes.
     if init.auto_lock_managers && (created.is_ok() || init.force_new_cluster) {
         created = delivery::after_change(result, created);
     }
-    let node_id = created.map_err(|failure| {
-        let addresses = [
-            "could not choose an IP address",
-            "could not find the system's IP address",
-        ];
-        if addresses
-            .iter()
-            .any(|text| failure.message.starts_with(text))
-        {
-            failure.hint("specify an address with --advertise-addr")
-        } else {
-            failure
-        }
-    })?;
+    let node_id = created.map_err(suggest_address)?;
     let what = if init.force_new_cluster {
         "only manager of its cluster; the other managers must leave and join again"
     } else {
@@ -167,7 +195,7 @@ async fn initialize(client: &Client, args: Args, result: &mut Value) -> Result<(
         )?;
         output::line("    waxseal swarm update --autolock true")?;
     }
-    if !is_drained {
+    if init.availability != "drain" {
         output::line(
             "\ntasks that run as root on a manager can read its secrets; to keep tasks off this \
              node, run:\n",

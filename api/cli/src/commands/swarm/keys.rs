@@ -30,7 +30,7 @@ pub(crate) struct JoinTokenArgs {
     /// Print only the token
     #[arg(short, long)]
     quiet: bool,
-    #[arg(long, help = dry_run::HELP, requires = "rotate")]
+    #[arg(long, help = dry_run::HELP)]
     dry_run: bool,
     #[arg(long, value_enum, default_value_t, help = "Output format")]
     format: Format,
@@ -52,7 +52,7 @@ pub(crate) struct UnlockKeyArgs {
     /// Print only the key
     #[arg(short, long)]
     quiet: bool,
-    #[arg(long, help = dry_run::HELP, requires = "rotate")]
+    #[arg(long, help = dry_run::HELP)]
     dry_run: bool,
     #[arg(long, value_enum, default_value_t, help = "Output format")]
     format: Format,
@@ -65,11 +65,11 @@ pub(super) async fn join_token(client: &Client, args: JoinTokenArgs) -> Result<(
     };
     if args.rotate {
         let swarm = read(client).await?;
+        replace(client, &swarm, rotate).await?;
         if args.dry_run {
             let action = format!("replace the {role} token, so that the current one stops working");
             return dry_run::would(args.format, [action]);
         }
-        replace(client, &swarm, rotate).await?;
         let message = format!("the previous {role} token is no longer valid");
         if args.quiet || args.format == Format::Json {
             output::note(message);
@@ -78,6 +78,9 @@ pub(super) async fn join_token(client: &Client, args: JoinTokenArgs) -> Result<(
         }
     }
     let tokens = read::<SwarmSummary>(client).await?.join_tokens;
+    if args.dry_run {
+        return dry_run::would(args.format, [format!("print the {role} token")]);
+    }
     let token = match args.role {
         Role::Worker => tokens.worker.0.as_str(),
         Role::Manager => tokens.manager.0.as_str(),
@@ -124,6 +127,7 @@ pub(crate) async fn unlock_key(client: &Client, args: UnlockKeyArgs) -> Result<(
             );
         }
         if args.dry_run {
+            replace(client, &swarm, Rotate::UnlockKey).await?;
             let action = "replace the unlock key, which invalidates its shares; managers that are \
                           offline and existing backups would still need the current key";
             return dry_run::would(args.format, [action]);
@@ -150,13 +154,19 @@ pub(crate) async fn unlock_key(client: &Client, args: UnlockKeyArgs) -> Result<(
         rotating.await?;
         return finish_rotation(client).await;
     }
+    let no_key = || {
+        Failure::refused("autolock is off, so there is no unlock key")
+            .hint("turn it on with `waxseal swarm update --autolock true`")
+    };
+    if args.dry_run {
+        // Reading the key would add an audit record.
+        is_auto_locked(&read(client).await?).ok_or_else(no_key)?;
+        return dry_run::would(args.format, ["print the unlock key"]);
+    }
     let response = delivery::read_unlock_key(client).await?;
     let key = response.unlock_key.0;
     if key.is_empty() {
-        return Err(
-            Failure::refused("autolock is off, so there is no unlock key")
-                .hint("turn it on with `waxseal swarm update --autolock true`"),
-        );
+        return Err(no_key());
     }
     if args.quiet {
         output::line(&*key)?;

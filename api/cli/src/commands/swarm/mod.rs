@@ -14,11 +14,10 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 use waxseal_api::LeaveMode;
 use waxseal_api_types::{
-    docker::{LocalNodeState, SwarmSummary},
+    docker::{LocalNodeState, Reachability, SwarmSummary},
     status::LocalRole,
 };
 use waxseal_client::Client;
-use waxseal_cluster::backup::leave_refusal;
 
 use crate::{
     commands::unlock,
@@ -89,9 +88,11 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<(), Failure
         Command::Update(args) => update::run(client, args).await,
         Command::Unlock(args) => unlock::run(client, args).await,
         Command::UnlockKey(args) => keys::unlock_key(client, args).await,
-        Command::Leave(args) if args.dry_run => preview_leave(client, &args).await,
         Command::Leave(args) => {
             leave(client, LeaveMode::new(args.force, args.discard_unsaved)).await?;
+            if args.dry_run {
+                return preview_leave(client).await;
+            }
             output::line("this node has left the cluster")
         }
         Command::Inspect(args) => inspect::run(client, args).await,
@@ -107,28 +108,11 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<(), Failure
     }
 }
 
-async fn preview_leave(client: &Client, args: &LeaveArgs) -> Result<(), Failure> {
+async fn preview_leave(client: &Client) -> Result<(), Failure> {
     let status = client.status().await?;
-    if status.state == LocalNodeState::Inactive {
-        return Err(Failure::refused("this node is not part of a cluster"));
-    }
     let mut actions = vec!["leave the cluster, stop this node's tasks, and erase its keys"];
     if status.state == LocalNodeState::Locked || status.role == Some(LocalRole::Manager) {
-        if !args.force {
-            return Err(Failure::refused("this node is a manager")
-                .hint("demote it first with `waxseal node demote`, or add --force"));
-        }
-        if let Some(group) = status.group.as_ref().filter(|it| it.quorum.voters == 1)
-            && !args.discard_unsaved
-            && let Some(refusal) =
-                leave_refusal(&group.secrets_not_in_a_file, group.autolock == Some(true))
-        {
-            return Err(Failure::refused(refusal));
-        }
-        if status.group.is_some()
-            && dry_run::loses_quorum(client, dry_run::Loss::Removed, |manager| manager.is_self)
-                .await?
-        {
+        if status.group.is_some() && others_lack_quorum(client).await? {
             actions
                 .push("leave the other managers without a quorum, because too few are reachable");
         }
@@ -139,6 +123,14 @@ async fn preview_leave(client: &Client, args: &LeaveArgs) -> Result<(), Failure>
         });
     }
     dry_run::would(Format::Table, actions)
+}
+
+/// Returns true if other managers would remain, but too few of them are reachable for a quorum.
+async fn others_lack_quorum(client: &Client) -> Result<bool, Failure> {
+    let mut others = client.managers().await?.managers;
+    others.retain(|manager| manager.voter && !manager.is_self);
+    let reachable = (others.iter()).filter(|it| it.reachability == Reachability::Reachable);
+    Ok(!others.is_empty() && reachable.count() <= others.len() / 2)
 }
 
 pub(crate) async fn leave(client: &Client, mode: LeaveMode) -> Result<(), Failure> {

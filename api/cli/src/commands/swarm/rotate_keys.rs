@@ -23,7 +23,7 @@ use waxseal_cluster::trust::keys::{CREDENTIALS, Credential, Method};
 use super::{Rotate, delivery, keys, replace};
 use crate::{
     commands::{
-        ca, identity, join_token, network,
+        ca, identity, join_token, lost_tokens, network,
         source::{KEYS_ROUTE, stage_account_keys},
     },
     dry_run,
@@ -73,19 +73,26 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
         let status = client.identity_status().await?;
         actions.extend(identity::rotate::algorithm_switch(&status).map(str::to_owned));
     }
+    let compromised = before.compromised;
     if args.dry_run {
+        let tokens = lost_tokens::preview_new_root(client).await?;
+        retire(client, compromised).await?;
+        // The other steps start only after the nodes have renewed, so they can't be tried yet.
+        let keys = client.cluster_keys().await?.keys;
+        if keys
+            .iter()
+            .any(|it| it.name == "node_ca" && it.state == Due)
+        {
+            ca::start_replacement(client, true, compromised).await?;
+            actions.extend(tokens);
+        }
         return dry_run::would(args.format, actions);
     }
     for action in actions {
         output::note(format!("will {}", shown(&action)));
     }
     confirm("Continue?", args.yes || !io::stdin().is_terminal())?;
-    let compromised = before.compromised;
-    let (path, body) = (
-        "/waxseal/v1/keys/retire",
-        ClusterKeysRequest { compromised },
-    );
-    client.post_ignoring_response(path, &body).await?;
+    retire(client, compromised).await?;
     let outcome = delivery::report(client, args.format, async |result: &mut Value| {
         result["finished"] = json!(false);
         // New certificates can trigger an election, so retry requests that fail temporarily.
@@ -110,6 +117,11 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
         },
         None => failure.hint(resume),
     })
+}
+
+async fn retire(client: &Client, compromised: bool) -> Result<(), Failure> {
+    let body = ClusterKeysRequest { compromised };
+    Ok((client.post_ignoring_response("/waxseal/v1/keys/retire", &body)).await?)
 }
 
 /// Returns what the rotation will do, and who is affected.
@@ -323,12 +335,17 @@ async fn read(client: &Client) -> Result<ClusterKeys, Failure> {
 pub(crate) async fn warn_about_keys(client: &Client) {
     let status = client.cluster_keys().await.unwrap_or_default();
     let exposure = "once that node is removed, run `waxseal swarm rotate-keys --compromised`";
+    let when = if client.is_dry_run() {
+        "after this change, "
+    } else {
+        ""
+    };
     for (problem, fix) in [
         (status.exposure, exposure),
         (status.outdated_backup, "run `waxseal backup create FILE`"),
     ] {
         if let Some(problem) = problem {
-            output::note(format!("warning: {}; {fix}", shown(&problem)));
+            output::note(format!("warning: {when}{}; {fix}", shown(&problem)));
         }
     }
 }

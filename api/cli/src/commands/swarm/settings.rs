@@ -1,6 +1,9 @@
 //! Cluster settings that `waxseal swarm init` and `update` share.
 
+use std::time::Duration;
+
 use serde_json::{Value, json};
+use waxseal_cluster::exact_duration;
 
 use crate::flags::nanoseconds;
 
@@ -19,6 +22,19 @@ pub(super) struct SettingFlags {
 }
 
 impl SettingFlags {
+    /// Returns a dry run's action for each flag that is set.
+    pub(super) fn preview(&self) -> impl Iterator<Item = String> {
+        let span = |nanos: i64| exact_duration(Duration::from_nanos(nanos.unsigned_abs()));
+        let history = self.task_history_limit.map(|limit| limit.to_string());
+        let settings = [
+            ("lifetime of node certificates", self.cert_expiry.map(span)),
+            ("heartbeat interval", self.dispatcher_heartbeat.map(span)),
+            ("task history limit", history),
+        ];
+        let action = |(name, value): (_, Option<_>)| Some(format!("set the {name} to {}", value?));
+        settings.into_iter().filter_map(action)
+    }
+
     pub(super) fn write(&self, spec: &mut Value) {
         let history = self.task_history_limit;
         for (object, key, value) in [

@@ -32,7 +32,7 @@ pub(crate) struct Args {
     secret_rollout: Option<Rollout>,
     #[command(flatten)]
     settings: SettingFlags,
-    #[arg(long, help = dry_run::HELP, requires = "autolock")]
+    #[arg(long, help = dry_run::HELP)]
     dry_run: bool,
     #[arg(long, value_enum, default_value_t, help = "Output format")]
     format: Format,
@@ -50,24 +50,43 @@ pub(super) const ROLLOUT_ROUTE: &str = "/waxseal/v1/secret-rollout";
 pub(super) const NATIVE_TASKS_ROUTE: &str = "/waxseal/v1/native-tasks";
 
 pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
-    let swarm = super::read(client).await?;
-    if !args.dry_run {
-        let steps = async |result: &mut Value| update(client, swarm, &args, result).await;
-        return delivery::report(client, args.format, steps).await;
+    let mut swarm = super::read(client).await?;
+    let was_locked = is_auto_locked(&swarm);
+    if args.dry_run {
+        send(client, &mut swarm, &args, &mut Value::Null).await?;
+        return dry_run::would(args.format, preview(&args, was_locked));
     }
-    let action = match (is_auto_locked(&swarm), args.autolock) {
+    let steps = async |result: &mut Value| {
+        send(client, &mut swarm, &args, result).await?;
+        report(client, &swarm, was_locked, result).await
+    };
+    delivery::report(client, args.format, steps).await
+}
+
+fn preview(args: &Args, was_locked: bool) -> Vec<String> {
+    let autolock = match (was_locked, args.autolock) {
         (true, Some(false)) => {
             "turn autolock off, discard the unlock key, and store the managers' keys unencrypted"
         }
         (false, Some(true)) => "turn autolock on, and generate an unlock key",
+        (false, Some(false)) => "leave autolock off, and dismiss any warning about that",
         _ => "leave autolock unchanged",
     };
-    dry_run::would(args.format, [action, dry_run::OTHER_SETTINGS])
+    let mut actions = vec![autolock.to_owned()];
+    actions
+        .extend((args.native_tasks.iter()).map(|it| format!("set the native task policy to {it}")));
+    actions.extend(args.secret_rollout.map(|rollout| match rollout {
+        Rollout::Immediate => "make secret rollouts immediate".to_owned(),
+        Rollout::Safe => "make secret rollouts safe".to_owned(),
+    }));
+    actions.extend(args.settings.preview());
+    actions
 }
 
-async fn update(
+/// Sends the changes, and updates `swarm` to match.
+async fn send(
     client: &Client,
-    mut swarm: SwarmSummary,
+    swarm: &mut SwarmSummary,
     args: &Args,
     result: &mut Value,
 ) -> Result<(), Failure> {
@@ -83,39 +102,47 @@ async fn update(
         };
         client.post_ignoring_response(ROLLOUT_ROUTE, &body).await?;
     }
-    let was_locked = is_auto_locked(&swarm);
+    let was_locked = is_auto_locked(swarm);
     if let Some(autolock) = args.autolock {
         part(&mut swarm.spec, &["EncryptionConfig"])["AutoLockManagers"] = json!(autolock);
     }
     args.settings.write(&mut swarm.spec);
-    let generates_key = is_auto_locked(&swarm) && !was_locked;
-    let mut replaced = replace(client, &swarm, Rotate::Nothing).await;
-    if generates_key {
+    let mut replaced = replace(client, swarm, Rotate::Nothing).await;
+    if is_auto_locked(swarm) && !was_locked {
         replaced = delivery::after_change(result, replaced);
     }
     replaced?;
     if args.autolock == Some(false) && !was_locked {
         dismiss_lost_autolock(client).await?;
     }
+    Ok(())
+}
+
+async fn report(
+    client: &Client,
+    swarm: &SwarmSummary,
+    was_locked: bool,
+    result: &mut Value,
+) -> Result<(), Failure> {
     output::line("the cluster was updated")?;
-    result["autolock"] = json!(is_auto_locked(&swarm));
-    if was_locked && !is_auto_locked(&swarm) {
+    result["autolock"] = json!(is_auto_locked(swarm));
+    if was_locked && !is_auto_locked(swarm) {
         output::note(
             "autolock is now off, and the unlock key was discarded; to end the warning about that, \
              run `waxseal swarm update --autolock=false` again",
         );
     }
-    if generates_key {
+    if is_auto_locked(swarm) && !was_locked {
         output::line(
             "\nautolock is now on; store this unlock key somewhere other than the managers' \
              disks:\n",
         )?;
         keys::show_unlock_key(client, result).await?;
     }
-    if is_auto_locked(&swarm) != was_locked {
+    if is_auto_locked(swarm) != was_locked {
         keys::warn_about_unlock(client).await;
     }
-    if was_locked && !is_auto_locked(&swarm) {
+    if was_locked && !is_auto_locked(swarm) {
         super::warn_about_keys(client).await;
     }
     Ok(())

@@ -11,7 +11,7 @@ use waxseal_client::Client;
 use super::ROUTE;
 use crate::{
     commands::{
-        ca,
+        ca, lost_tokens,
         network::keys as network_keys,
         swarm::{delivery, is_auto_locked, keys, warn_about_keys},
     },
@@ -79,6 +79,11 @@ pub(super) async fn run(client: &Client, args: &Args) -> Result<(), Failure> {
         }
         return Ok(());
     }
+    let body = FinishRequest { wipe: args.wipe };
+    (client.post_ignoring_response(&format!("{ROUTE}/finish"), &body)).await?;
+    if let Some(warning) = last_copy_warning(args, &status, is_manager) {
+        output::note(warning);
+    }
     let mut actions = Vec::new();
     if status.phase == Phase::Taken {
         actions.push("finish the takeover, so that you can't give the swarm back".to_owned());
@@ -88,6 +93,8 @@ pub(super) async fn run(client: &Client, args: &Args) -> Result<(), Failure> {
     if args.rotate {
         let keys = "replace the root, the join tokens, any unlock key, and the network keys";
         actions.push(keys.to_owned());
+        actions.extend(lost_tokens::preview_new_root(client).await?);
+        ca::start_rotation(client).await?;
     }
     if actions.is_empty() {
         actions.push("change nothing".to_owned());
@@ -111,13 +118,7 @@ async fn finish(
     if args.wipe {
         print_list("These directories will be deleted:", &status.leftovers)?;
     }
-    if args.wipe && !is_manager && status.phase != Phase::Returned && !status.leftovers.is_empty() {
-        output::line(
-            "\nWarning: this host isn't a manager. Make sure that the swarm has a working manager \
-             elsewhere, because\notherwise these directories may be the last copies of its secrets \
-             and its root key.",
-        )?;
-    }
+    last_copy_warning(args, status, is_manager).map_or(Ok(()), output::line)?;
     confirm("Continue?", args.yes)?;
     let body = FinishRequest { wipe: args.wipe };
     let finished: Finished = client.post(&format!("{ROUTE}/finish"), &body).await?;
@@ -140,6 +141,19 @@ async fn finish(
         (true, true) => rotate(client, args.wait, result).await,
         (true, false) => output::line(ROTATION_ADVICE),
     }
+}
+
+fn last_copy_warning(
+    args: &Args,
+    status: &TakeoverStatus,
+    is_manager: bool,
+) -> Option<&'static str> {
+    let has_copies = status.phase != Phase::Returned && !status.leftovers.is_empty();
+    (args.wipe && !is_manager && has_copies).then_some(
+        "\nWarning: this host isn't a manager. Make sure that the swarm has a working manager \
+         elsewhere, because\notherwise these directories may be the last copies of its secrets \
+         and its root key.",
+    )
 }
 
 async fn conclude(client: &Client, args: &Args) -> Result<(), Failure> {

@@ -82,8 +82,9 @@ pub(crate) struct Args {
 
 pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
     ensure_stopped(&args.path)?;
+    let has_daemon = !args.dry_run || client.status().await.is_ok();
     // Check for an existing cluster before prompting for a key.
-    if !args.dry_run && client.info().await?.swarm.local_node_state != LocalNodeState::Inactive {
+    if has_daemon && client.info().await?.swarm.local_node_state != LocalNodeState::Inactive {
         return Err(Failure::refused("this node is already part of a cluster")
             .hint("import on a node that isn't part of a cluster"));
     }
@@ -112,7 +113,14 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
     else {
         args.format
             .print(&json!({"plan": plan}), || plan::review(&plan))?;
-        return plan::ensure_unblocked(&plan);
+        plan::ensure_unblocked(&plan)?;
+        if !has_daemon {
+            output::note(
+                "warning: the addresses weren't checked, because no Waxseal daemon responded",
+            );
+            return Ok(());
+        }
+        return check_host(client, &args, options).await;
     };
     let steps = async {
         plan::review(&plan)?;
@@ -124,6 +132,29 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
     args.format.report(steps).await?;
     warn_about_recovery(client).await;
     Ok(())
+}
+
+/// Has the daemon check that it could start with these options.
+async fn check_host(
+    client: &Client,
+    args: &Args,
+    mut options: ImportOptions,
+) -> Result<(), Failure> {
+    // No state is sent, so any key works.
+    options.file_key = Concealed(hex::encode([0; 16]).into());
+    let line = format!("{}\n", json!(options));
+    let tried = client.post_text(&format!("{ROUTE}/import"), line).await;
+    match tried.map_err(Failure::from) {
+        // A dry run also checks an archive of a manager that is still running with these addresses.
+        Err(failure) if args.listen_addr.is_none() && args.advertise_addr.is_none() => {
+            let problem = shown(&failure.message);
+            output::note(format!(
+                "warning: an import on this host would fail now: {problem}"
+            ));
+            Ok(())
+        }
+        tried => tried,
+    }
 }
 
 /// Fails if an engine is using the directory. A running manager locks its Raft log's files.

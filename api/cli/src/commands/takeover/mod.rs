@@ -171,15 +171,18 @@ async fn give_back(client: &Client, args: &BackArgs) -> Result<(), Failure> {
         let plan: TakeoverPlan = client.get(&path).await?;
         if args.format == Format::Json {
             output::json(&plan)?;
-            return plan::ensure_unblocked(&plan);
+            plan::ensure_unblocked(&plan)?;
+        } else {
+            plan::print_changes(&plan.changes)?;
+            plan::review(&plan)?;
         }
-        plan::print_changes(&plan.changes)?;
-        plan::review(&plan)?;
+        confirm("Give this swarm back to Docker?", args.yes || args.dry_run)?;
+        if !BACK.has_started(&status) {
+            client.post_empty(&path).await?;
+        }
         if args.dry_run {
             return Ok(());
         }
-        confirm("Give this swarm back to Docker?", args.yes)?;
-        client.post_empty(&path).await?;
     }
     if args.wait.detach {
         return output::line(DETACHED);

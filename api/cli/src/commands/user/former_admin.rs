@@ -5,6 +5,7 @@ use waxseal_client::Client;
 
 use crate::{
     commands::lost_tokens::ManagerTokens,
+    failure::Failure,
     output::{self, shown},
 };
 
@@ -36,8 +37,13 @@ impl Administrators {
     }
 
     /// Prints the revoked tokens, and advice about the users who have lost access since the read.
-    pub(super) async fn report_losses(&self, client: &Client) {
-        self.tokens.report_losses(client).await;
+    pub(super) async fn report_losses(&self, client: &Client) -> Result<(), Failure> {
+        self.tokens.report_losses(client).await?;
+        self.advise(client).await;
+        Ok(())
+    }
+
+    async fn advise(&self, client: &Client) {
         if self.users.is_empty() {
             return;
         }

@@ -13,7 +13,7 @@ use waxseal_cluster::{counted, shell_word};
 
 use self::former_admin::Administrators;
 use crate::{
-    commands::batch::{Removal, exists, inspect_each},
+    commands::batch::{Removal, inspect_each},
     dry_run,
     failure::Failure,
     input::confirm,
@@ -153,11 +153,9 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<(), Failure
                 action: ["remove user", "removed user"],
                 dry_run: args.dry_run,
             };
-            let check = async |name: &str| exists(client, ROUTE, name).await;
             let administrators = Administrators::read(client).await;
-            let outcome = removal.delete(client, ROUTE, &args.users, check).await;
-            administrators.report_losses(client).await;
-            outcome
+            let outcome = removal.delete(client, ROUTE, &args.users).await;
+            outcome.and(administrators.report_losses(client).await)
         }
         Command::Context(args) => context::run(client, args).await,
         Command::Revoke(args) => revoke(client, args).await,
@@ -183,8 +181,7 @@ async fn update(client: &Client, args: UpdateArgs) -> Result<(), Failure> {
     let path = format!("{ROUTE}/{}/update", segment(&args.user));
     let administrators = Administrators::read(client).await;
     print_change(client.post(&path, &body).await?, args.format)?;
-    administrators.report_losses(client).await;
-    Ok(())
+    administrators.report_losses(client).await
 }
 
 /// Prints the user's role after a change, and warns about stacks that the user can't use yet.
@@ -265,49 +262,30 @@ fn certificate_text(certificate: &UserCertificate) -> String {
 }
 
 async fn revoke(client: &Client, args: RevokeArgs) -> Result<(), Failure> {
-    if args.dry_run {
-        return preview_revocation(client, &args).await;
-    }
     let path = format!("{ROUTE}/{}/revoke", segment(&args.user));
     let body = UserRevokeRequest {
         serial: args.serial,
     };
     let administrators = Administrators::read(client).await;
     client.post_ignoring_response(&path, &body).await?;
+    let verb = if args.dry_run {
+        "would revoke"
+    } else {
+        "revoked"
+    };
     output::line(shown(&match body.serial {
-        Some(serial) => format!("revoked certificate {serial} for user {}", args.user),
-        None => format!("revoked all certificates for user {}", args.user),
+        Some(serial) => format!("{verb} certificate {serial} for user {}", args.user),
+        None => format!("{verb} all certificates for user {}", args.user),
     }))?;
-    administrators.report_losses(client).await;
-    Ok(())
-}
-
-async fn preview_revocation(client: &Client, args: &RevokeArgs) -> Result<(), Failure> {
-    let mut user: User = client.get_one(ROUTE, &args.user).await?;
-    if let Some(prefix) = &args.serial {
-        user.certificates
-            .retain(|cert| cert.serial.starts_with(&prefix.to_ascii_lowercase()));
-        if user.certificates.len() != 1 {
-            let matches = counted(user.certificates.len(), "certificate");
-            return Err(
-                Failure::refused(format!("--serial {prefix} matches {matches}"))
-                    .hint("run `waxseal user inspect` to list the user's certificates"),
-            );
-        }
-    }
-    let valid = user.certificates.iter().filter(|it| it.status.is_live());
-    let mut actions: Vec<_> = valid
-        .map(|cert| format!("revoke certificate {} for user {}", cert.serial, user.name))
-        .collect();
-    if actions.is_empty() {
-        actions.push("revoke nothing, because no such certificate is valid".to_owned());
-    }
-    dry_run::would(Format::Table, actions)
+    administrators.report_losses(client).await
 }
 
 async fn rotate_ca(client: &Client, args: &RotateArgs) -> Result<(), Failure> {
+    let path = format!("{ROUTE}/ca/rotate");
     if args.dry_run {
-        let users = client.users().await?;
+        let users = client.users().await;
+        client.post_empty(&path).await?;
+        let users = users?;
         let certificates = users.iter().flat_map(|user| &user.certificates);
         let valid = counted(
             certificates.filter(|cert| cert.status.is_live()).count(),
@@ -320,7 +298,7 @@ async fn rotate_ca(client: &Client, args: &RotateArgs) -> Result<(), Failure> {
         "Every user's context will stop working. Replace the CA?",
         args.yes,
     )?;
-    client.post_empty(&format!("{ROUTE}/ca/rotate")).await?;
+    client.post_empty(&path).await?;
     output::line(
         "replaced the CA for users, so all contexts are invalid; create new ones with `waxseal \
          user context` on a manager",

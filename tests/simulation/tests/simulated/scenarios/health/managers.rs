@@ -65,7 +65,9 @@ fn a_third_manager_is_added_and_goes_down() -> Result<()> {
             &["cert", "revoke", "--dry-run", "--force", "--node", &id],
         ] {
             let error = first.cli.fails(words)?;
-            ensure!(error.contains("no quorum"), "{error}");
+            ensure!(error.contains("quorum"), "{error}");
+            let real = Vec::from_iter(words.iter().copied().filter(|word| *word != "--dry-run"));
+            ensure!(first.cli.fails(&real)? == error, "{error}");
         }
         first.cli.ok_line("node demote --dry-run worker")?;
         let preview = first.cli.ok_line("swarm leave --force --dry-run")?;
