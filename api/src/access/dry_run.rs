@@ -54,7 +54,7 @@ impl Guard {
         response
     }
 
-    /// Returns the response to the last request, or to the first one that fails.
+    /// Returns the response to the last request, unless an earlier request fails.
     async fn try_steps(
         &self,
         peer: &Peer,

@@ -3,12 +3,15 @@
 use axum::{extract::State, response::Response};
 use waxseal_api_types::addresses::{AddressRequest, NodeAddresses};
 
-use crate::http::{
-    error::{ApiError, Problem},
-    extract::Json,
-    respond,
-    routes::{Permission, Routes, doc},
-    state::ApiState,
+use crate::{
+    cluster::dry_run,
+    http::{
+        error::{ApiError, Problem},
+        extract::Json,
+        respond,
+        routes::{Permission, Routes, doc},
+        state::ApiState,
+    },
 };
 
 pub(crate) fn routes() -> Routes {
@@ -22,7 +25,9 @@ pub(crate) fn routes() -> Routes {
         .post(
             "/waxseal/v1/addresses",
             Permission::Audited("node.address"),
-            doc("Change this node's addresses").returns::<NodeAddresses>(),
+            doc("Change this node's addresses")
+                .dry_run()
+                .returns::<NodeAddresses>(),
             change,
         )
 }
@@ -33,8 +38,9 @@ async fn show(State(api): State<ApiState>) -> Result<Response, Problem> {
 
 async fn change(
     State(api): State<ApiState>,
-    Json(body): Json<AddressRequest>,
+    Json(mut body): Json<AddressRequest>,
 ) -> Result<Response, Problem> {
+    body.dry_run |= dry_run::is_active();
     let changed = api.node.change_addresses(body).await;
     Ok(respond::ok(&changed.map_err(ApiError::from)?)?)
 }

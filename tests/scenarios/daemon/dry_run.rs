@@ -26,6 +26,7 @@ const PREVIEWS: &str = "
     manager | join-token revoke TOKEN | would revoke
     manager | network rotate-keys | would replace all three
     manager | node address | advertise
+    manager | node address --advertise-addr 192.0.2.1 | would advertise 192.0.2.1
     manager | node approve --restored | would approve nothing
     manager | node rm --force FORMER | would replace the manager join token
     manager | node update --availability drain self | availability to drain

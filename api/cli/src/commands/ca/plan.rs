@@ -10,7 +10,7 @@ use waxseal_cluster::counted;
 
 use super::{ROUTE, RotateArgs, print_options};
 use crate::{
-    commands::lost_tokens,
+    commands::{lost_tokens, swarm::warn_about_keys},
     dry_run,
     failure::Failure,
     output::{self, Format, Table, decode_response, shown},
@@ -155,6 +155,7 @@ pub(super) async fn dry_run(
     for warning in &plan.warnings {
         output::note(format!("warning: {}", shown(warning)));
     }
+    warn_about_keys(client).await;
     let options = plan.options.iter().flat_map(describe_options);
     if args.running {
         let action = "change the settings of the rotation in progress".to_owned();

@@ -269,12 +269,12 @@ async fn update(client: &Client, args: UpdateArgs) -> Result<(), Failure> {
     };
     let path = format!("{ROUTE}/update");
     client.post_ignoring_response(&path, &body).await?;
+    if body.trust_domain.is_some() {
+        warn_about_keys(client).await;
+    }
     if args.dry_run {
         let old = client.identity_status().await?;
         return dry_run::would(args.format, preview_update(&old, body));
-    }
-    if body.trust_domain.is_some() {
-        warn_about_keys(client).await;
     }
     status(client, args.format).await
 }

@@ -83,6 +83,7 @@ pub(super) async fn root(client: &Client, args: &RootArgs) -> Result<(), Failure
     let path = format!("{ROUTE}/rotate");
     client.post_ignoring_response(&path, &body).await?;
     if args.dry_run {
+        warn_about_keys(client).await;
         let tasks = counted(before.tasks, "task");
         let root = format!("replace the root for services, and renew the certificates of {tasks}");
         let leaked = "stop trusting the current root and token key immediately";
@@ -227,6 +228,7 @@ pub(super) async fn jwt(client: &Client, args: &JwtArgs) -> Result<(), Failure> 
     }
     let path = format!("{ROUTE}/rotate-jwt");
     client.post_ignoring_response(&path, &body).await?;
+    warn_about_keys(client).await;
     if args.dry_run {
         // This route shows the real state, not the dry run's.
         let status = client.identity_status().await?;
@@ -242,7 +244,6 @@ pub(super) async fn jwt(client: &Client, args: &JwtArgs) -> Result<(), Failure> 
         };
         return dry_run::would(args.format, [action]);
     }
-    warn_about_keys(client).await;
     let status = client.identity_status().await?;
     let is = |state: KeyState, algorithm: &str| {
         (status.jwt_keys.iter()).any(|key| key.state == state && key.algorithm == algorithm)

@@ -45,6 +45,7 @@ pub(super) async fn run(client: &Client, args: RotateArgs) -> Result<(), Failure
         return Ok(());
     }
     client.post_empty(&rotation_path(args.once)).await?;
+    warn_about_keys(client).await;
     let progress = client.network_keys().await?;
     let keys = if args.once {
         "the oldest network key"

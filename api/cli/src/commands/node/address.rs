@@ -61,7 +61,11 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
         dry_run: true,
         restart_containers: false,
     };
-    let plan: NodeAddresses = client.without_dry_run().post(ROUTE, &request).await?;
+    let plan: NodeAddresses = match client.post(ROUTE, &request).await? {
+        Some(plan) => plan,
+        // An older daemon has only the request's own dry run, which it records in the audit log.
+        None => client.without_dry_run().post(ROUTE, &request).await?,
+    };
     print_notes(&plan);
     if args.dry_run {
         let mut actions = vec![

@@ -342,16 +342,16 @@ async fn update(client: &Client, args: UpdateArgs) -> Result<(), Failure> {
         }
     }
     client.update_node(&node).await?;
+    let role = &node.spec.role;
+    if *role != old_role && !args.dry_run {
+        output::note(shown(&format!("{} is becoming a {role}", args.node)));
+    }
+    if *role != old_role && old_role == NodeRole::Manager {
+        output::note(SUGGESTION);
+        warn_about_keys(client).await;
+    }
     if args.dry_run {
         return dry_run::would(args.format, preview_update(&args, &old_role, &node));
-    }
-    let role = &node.spec.role;
-    if *role != old_role {
-        output::note(shown(&format!("{} is becoming a {role}", args.node)));
-        if old_role == NodeRole::Manager {
-            output::note(SUGGESTION);
-            warn_about_keys(client).await;
-        }
     }
     let result = json!({"ID": node.id});
     args.format.print(&result, || output::line(shown(&node.id)))
@@ -430,9 +430,9 @@ async fn change_roles(
         client.update_node(&node).await?;
         if is_dry_run {
             dry_run::would(Format::Table, [preview_demotion(wanted)])?;
-            continue;
+        } else {
+            output::line(format!("{} is becoming a {role}", shown(wanted)))?;
         }
-        output::line(format!("{} is becoming a {role}", shown(wanted)))?;
         demoted |= role == NodeRole::Worker;
     }
     if demoted {

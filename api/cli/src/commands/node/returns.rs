@@ -206,7 +206,7 @@ pub(super) async fn approve(client: &Client, args: ApproveArgs) -> Result<(), Fa
 
 async fn preview_approval(client: &Client, args: &ApproveArgs) -> Result<(), Failure> {
     let mut returns = client.returns().await?;
-    // A daemon that has no dry runs doesn't say which nodes it would approve.
+    // If the daemon has no dry runs, there is no response.
     let approved = match &args.node {
         Some(node) => {
             let approval: Option<Approval> =

@@ -54,6 +54,9 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
     let was_locked = is_auto_locked(&swarm);
     if args.dry_run {
         send(client, &mut swarm, &args, &mut Value::Null).await?;
+        if was_locked && !is_auto_locked(&swarm) {
+            super::warn_about_keys(client).await;
+        }
         return dry_run::would(args.format, preview(&args, was_locked));
     }
     let steps = async |result: &mut Value| {
