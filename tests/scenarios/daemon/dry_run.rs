@@ -158,18 +158,23 @@ fn a_dry_run_predicts_the_real_command_and_changes_nothing() -> Result<()> {
         }
         // The second removal sees the first.
         let twice = words("config rm --dry-run app app");
-        lab.manager.cli.refused(&twice, "not found")?;
+        let error = lab.manager.cli.fails(&twice)?;
+        ensure!(error.contains("config app not found"), "{error}");
         for (before, after) in before.iter().zip(lab.state()?) {
             ensure!(*before == after, "a dry run changed {before} to {after}");
         }
         let _taken = TcpListener::bind(lab.spare.remote().replace(":2377", ":2378"))?;
+        let mut differences = Vec::new();
         for row in lab.rows(FAILURES) {
             let (cli, line) = lab.node(&row)?;
             let tried = cli.run(&words(&format!("{line} --dry-run")))?;
             let real = cli.run(&words(line))?;
             let [tried, real] = [tried, real].map(|output| (output.code, output.err()));
-            ensure!(real.0 != 0 && tried == real, "{row}: {tried:?}, {real:?}");
+            if real.0 == 0 || tried != real {
+                differences.push(format!("{row}: {tried:?}, but really {real:?}"));
+            }
         }
+        ensure!(differences.is_empty(), "{}", differences.join("\n"));
         Ok(())
     })
 }

@@ -242,6 +242,9 @@ fn response(request: &str, command: &str, has_changed: bool) -> Value {
             };
             json!({"phase": phase, "nodes": [{"progress": "done"}]})
         }
+        (_, "/nodes/x2") if command.starts_with("node demote") => {
+            json!({"ID": "id-x2", "Spec": {"Role": "manager"}})
+        }
         // The engine's node disappears when it is adopted.
         (_, "/nodes") if has_changed => json!([]),
         (_, "/restore/tasks" | "/unlock-key/warnings") => json!([]),
