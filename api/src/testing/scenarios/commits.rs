@@ -21,6 +21,7 @@ use crate::{
 
 /// Routes other than GET and HEAD that don't commit to an existing cluster's state.
 const WITHOUT_COMMIT: &[&str] = &[
+    "POST /waxseal/v1/dry-run",
     "POST /auth",
     "POST /swarm/init",
     "POST /swarm/join",
@@ -37,7 +38,7 @@ const WITHOUT_COMMIT: &[&str] = &[
     "POST /waxseal/v1/unlock/share",
 ];
 
-/// Routes that the daemon commits itself. They read nothing afterward, and are safe to repeat.
+/// Routes whose commands the daemon builds. They read nothing afterward, and are safe to repeat.
 const COMMITTED_BY_DAEMON: &[&str] = &[
     "POST /waxseal/v1/secrets/refresh",
     "POST /waxseal/v1/takeover/back",

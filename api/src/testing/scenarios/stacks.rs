@@ -186,6 +186,11 @@ fn bodies(route: &Operation, id: &str) -> Vec<Value> {
         "/waxseal/v1/secrets/purge" => vec![json!({"name": id})],
         "/waxseal/v1/secrets/import" => vec![json!({"secrets": [{"name": id, "data": "eg=="}]})],
         "/waxseal/v1/services/{id}/identities/renew" => vec![json!({})],
+        "/waxseal/v1/dry-run" => {
+            let remove = |kind| json!({"method": "DELETE", "path": format!("/{kind}/{id}")});
+            let kinds = ["secrets", "configs", "services"];
+            Vec::from(kinds.map(|kind| json!({"request": remove(kind)})))
+        }
         path => {
             let takes_body = route.method == Method::POST;
             let is_allowed = route.permission.is_held_by(Role::Deployer);
