@@ -48,7 +48,7 @@ impl VersionHistory {
         let working = self.working_version();
         if working != self.current {
             self.record_end_of_current();
-            self.current = working;
+            (self.current, self.changed_at) = (working, Some(stamp.time));
         }
         self.accept(working, Some(stamp.time));
         self.deployed_in = 0;

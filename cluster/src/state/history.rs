@@ -150,6 +150,14 @@ impl VersionHistory {
         self.saved_at.or(self.decided_at)
     }
 
+    /// Returns when the current data last became different. Returns `None` if a rollback restored
+    /// it below feature level 19, which didn't record the time.
+    pub fn data_changed_at(&self) -> Option<Timestamp> {
+        let was_never_replaced =
+            |version: &&VersionRecord| version.number == self.last && version.last_current == 0;
+        (self.changed_at).or_else(|| self.current().filter(was_never_replaced)?.created_at)
+    }
+
     /// Returns the latest version, unless a deploy has reverted to an earlier version.
     pub fn requested(&self) -> u64 {
         self.reverted_at.map_or(self.last, |_| self.reverted_to)

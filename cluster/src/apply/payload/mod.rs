@@ -148,7 +148,7 @@ impl State {
                 self.earlier_versions
                     .insert(&secret.id, history.current, retained.data);
                 history.last += 1;
-                history.current = history.last;
+                (history.current, history.changed_at) = (history.last, None);
                 history.versions.push(VersionRecord {
                     number: history.last,
                     created_at: Some(stamp.time),

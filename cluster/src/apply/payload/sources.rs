@@ -214,7 +214,7 @@ impl State {
             kind: Kind::Secret,
             is_template: false,
         };
-        if self.enforces_versions() && retained.stack.is_empty() {
+        if self.enforces_versions() {
             // The next secret with this name lists the value with its original author and time.
             retained.history = self.full_history(PayloadId::secret(id)).map(Box::new);
         }
@@ -238,7 +238,11 @@ impl State {
                 }
             }
             (history.valid_from, history.deployed_in, history.reverted_at) = (0, 0, None);
-            history.current = history.by_usefulness().first()?.number;
+            let generated = history.by_usefulness().first()?.number;
+            if generated != history.current && self.enforces_versions() {
+                history.changed_at = Some(stamp.time);
+            }
+            history.current = generated;
             for number in history.numbers() {
                 let data = self
                     .earlier_versions

@@ -558,11 +558,12 @@ impl State {
         let Step {
             kind,
             object_id: id,
-            history,
+            mut history,
             data,
             ..
         } = step;
-        if self.full_history(PayloadId::new(kind, &id))? == history {
+        let earlier = self.full_history(PayloadId::new(kind, &id))?;
+        if earlier == history {
             return None;
         }
         if history.version(FIRST_VERSION).is_none() {
@@ -583,7 +584,7 @@ impl State {
             };
             self.set_secret(secret, None);
         }
-        let before = self.current_version(PayloadId::new(kind, &id));
+        let before = earlier.current;
         if history.current != before
             && let Some(data) = self.version_data(PayloadId::new(kind, &id), before)
         {
@@ -596,6 +597,16 @@ impl State {
         self.earlier_versions
             .retain(&id, &history.numbers().collect());
         let data = data.map(Vec::as_slice);
+        if history.current != before && self.enforces_versions() {
+            // Two versions can have the same data, such as after `update --replace`.
+            let is_same =
+                data.is_some_and(|it| self.is_current_data(PayloadId::new(kind, &id), it));
+            history.changed_at = if is_same {
+                earlier.data_changed_at()
+            } else {
+                Some(stamp.time)
+            };
+        }
         self.edit_payload(PayloadId::new(kind, &id), data, stamp, |_, stored| {
             *stored = Some(Box::new(history))
         })

@@ -53,6 +53,67 @@ fn task(state: &State) -> Task {
     Task::clone(state.task("t1").unwrap())
 }
 
+/// Applies a change at a time, and returns when the object's data last changed.
+fn changed_after(state: &mut State, seconds: i64, change: VersionChange) -> Option<i64> {
+    let (kind, id) = (change.kind(), change.object_id.clone());
+    let op = Op::ChangeVersions(ChangeVersions {
+        changes: vec![change],
+        digest_key: vec![7; 32],
+    });
+    state.apply(crate::testing::command(seconds, op)).unwrap();
+    let history = state.full_history(PayloadId::new(kind, &id)).unwrap();
+    history.data_changed_at().map(|at| at.seconds)
+}
+
+#[test]
+fn the_time_of_a_change_moves_only_with_the_data() {
+    let mut state = with_running_service();
+    let data = |text: &str| change("s1", Wanted::Data(text.into()));
+    let replace = VersionChange {
+        replace: true,
+        ..data("two")
+    };
+    let steps = [
+        (data("two"), 2000),
+        (data("two"), 2000),
+        (replace, 2000),
+        (change("s1", Wanted::Rollback(2)), 2000),
+        (data("three"), 2004),
+        (change("s1", Wanted::Rollback(2)), 2005),
+        (change("s1", Wanted::Keep(1)), 2005),
+    ];
+    for (seconds, (change, expected)) in (2000..).zip(steps) {
+        assert_eq!(
+            changed_after(&mut state, seconds, change),
+            Some(expected),
+            "{seconds}"
+        );
+    }
+}
+
+#[test]
+fn the_time_of_a_rollback_is_unknown_below_level_19() {
+    let mut state = with_running_service();
+    let mut cluster = crate::objects::Cluster::clone(state.cluster().unwrap());
+    cluster.feature_level = crate::RELEASE_0_6_LEVEL - 1;
+    state.set_cluster(cluster);
+    for (seconds, wanted, expected) in [
+        (2000, Wanted::Data("two".into()), Some(2000)),
+        (2001, Wanted::Rollback(1), None),
+        (2002, Wanted::Rollback(2), None),
+        (2003, Wanted::Data("three".into()), Some(2003)),
+    ] {
+        assert_eq!(
+            changed_after(&mut state, seconds, change("s1", wanted)),
+            expected
+        );
+        assert_eq!(
+            state.history(PayloadId::secret("s1")).unwrap().changed_at,
+            None
+        );
+    }
+}
+
 #[test]
 fn changes_that_are_refused_change_nothing() {
     let mut state = with_running_service();
