@@ -26,10 +26,7 @@ const DOCKER_ONLY: [(&str, &str); 16] = [
     ("network inspect", "--verbose -f -v"),
     ("network ls", "--no-trunc"),
     ("node ps,service ps", "--filter --no-resolve --no-trunc -f"),
-    (
-        "service logs",
-        "--no-resolve --no-task-ids --no-trunc --since",
-    ),
+    ("service logs", "--no-resolve --no-task-ids --no-trunc"),
     (
         "service create,service update",
         "--cap-* --container-label* --credential-spec --dns* --endpoint-mode --entrypoint \

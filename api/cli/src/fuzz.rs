@@ -10,6 +10,7 @@ use crate::{
         service::{credentials::parse_env_config, logs, reference::Reference},
     },
     daemon,
+    point_in_time::PointInTime,
 };
 
 /// Returns the configuration in a `daemon.json` file.
@@ -40,4 +41,10 @@ pub fn log_text<'a>(chunks: impl Iterator<Item = &'a [u8]>) -> String {
 /// Returns the API object for the value of a `--secret` flag.
 pub fn secret_reference(flag: &str) -> Option<Value> {
     serde_json::to_value(Reference::parse(flag, SECRET).ok()?.secret("id")).ok()
+}
+
+/// Returns the value of a `--since` flag in RFC 3339 format.
+pub fn point_in_time(flag: &str) -> Option<String> {
+    let zone = |_| Some(time::macros::offset!(+1));
+    PointInTime::parse(flag, time::OffsetDateTime::UNIX_EPOCH, zone).map(PointInTime::rfc3339)
 }

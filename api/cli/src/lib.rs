@@ -23,6 +23,7 @@ pub mod fuzz;
 mod input;
 mod memory;
 mod output;
+mod point_in_time;
 mod wait;
 
 use std::{ffi::OsString, process::ExitCode, sync::Arc};

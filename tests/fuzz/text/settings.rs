@@ -144,6 +144,15 @@ const SPEC_TEXT: &[Part] = &[
     part!(signal, ["sigterm", "RTMIN+3", "9"]),
     part!(generic_resources, ["gpu=a\ngpu=b\nssd=2"]),
     part!(stack_env_file, ["# a\nA=b c # d\r\nE=\"f\"\nG=\n"]),
+    part!(
+        point_in_time,
+        [
+            "2026-02-18",
+            "2026-02-18T09:30:05.25-01:30",
+            "-.5h1ms",
+            "7.5"
+        ]
+    ),
 ];
 
 const ADDRESSES: &[Part] = &[
@@ -224,6 +233,15 @@ fn duration(input: &[u8]) -> bool {
     if let Ok(millis) = u32::try_from(duration.as_millis()) {
         assert_eq!(parse_duration(&format!("{millis}ms")), Some(duration));
     }
+    true
+}
+
+/// The input is the value of `--since`, whose normalized form must mean the same time.
+fn point_in_time(input: &[u8]) -> bool {
+    let Some(time) = waxseal::fuzz::point_in_time(&text(input)) else {
+        return false;
+    };
+    assert_eq!(waxseal::fuzz::point_in_time(&time), Some(time));
     true
 }
 

@@ -26,6 +26,46 @@ fn actions(records: &[Value]) -> Vec<&str> {
 }
 
 #[test]
+fn scripts_get_every_record_since_a_time() -> Result<()> {
+    local_scenario("audit-complete", |scene| {
+        let node = scene.waxseal("node")?;
+        with_secrets(&node)?;
+        let file: String = (0..70).map(|number| format!("K{number}=v\n")).collect();
+        node.cli
+            .ok_with_input(&["secret", "import", "-"], file.as_bytes())?;
+        let created = list(
+            &node,
+            &["--action", "secret.create", "--since", "2020-01-01"],
+        )?;
+        ensure!(created.len() == 72, "{}", created.len());
+        for (flags, lines, is_cut) in [
+            ("--action=secret.create -q", 72, false),
+            ("--action=secret.create", 51, true),
+            ("--format=json --limit=3", 3, true),
+        ] {
+            let words = Vec::from_iter(["audit", "ls"].into_iter().chain(flags.split(' ')));
+            let output = node.cli.run(&words)?;
+            ensure!(output.out().lines().count() == lines, "{flags}");
+            ensure!(output.err().contains("--before") == is_cut, "{flags}");
+        }
+        // The import's records all have the same time.
+        let time = created[71]["time"].as_str().context("no time")?;
+        let key = save(&node, "key", scene.dir())?;
+        for since in [time, "2020-01-01T09", "-1h"] {
+            let export = node.cli.ok(&["audit", "export", "--since", since])? + "\n";
+            let exported = export.lines().filter(|line| line.starts_with(r#"{"seq""#));
+            let exported: Vec<Value> = exported
+                .map(serde_json::from_str)
+                .collect::<Result<_, _>>()?;
+            ensure!(exported == list(&node, &["--since", since])?, "{since}");
+            let verify = ["audit", "verify", "--key", &key, "-"];
+            node.cli.ok_with_input(&verify, export.as_bytes())?;
+        }
+        Ok(())
+    })
+}
+
+#[test]
 fn records_can_be_searched_followed_and_verified() -> Result<()> {
     local_scenario("audit-cli", |scene| {
         let mut node = scene.waxseal("node")?;

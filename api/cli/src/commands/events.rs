@@ -6,12 +6,13 @@ use waxseal_api_types::{
     check_vocabulary,
     docker::{Labels, null_as_empty},
 };
-use waxseal_client::{Client, next_body_chunk, segment};
+use waxseal_client::{Client, next_body_chunk};
 
 use crate::{
     failure::Failure,
-    flags::{check_filter, duration, filter_query},
+    flags::{check_filter, filter_query},
     output::{self, Format},
+    point_in_time::{PointInTime, SINCE_HELP},
 };
 
 /// Maximum line length. A typical event is a few hundred bytes.
@@ -30,12 +31,10 @@ const ACTIONS: &str = "\
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example: waxseal events --since 1h --filter type=node")]
 pub(crate) struct Args {
-    /// Include past events since this time: a duration such as 10m, a timestamp such as
-    /// 2026-02-18T09:00:00Z, or Unix seconds
-    #[arg(long, value_name = "TIME")]
+    #[arg(long, value_name = "TIME", allow_hyphen_values = true, help = SINCE_HELP)]
     since: Option<String>,
     /// Stop at this time, in the same formats as --since
-    #[arg(long, value_name = "TIME")]
+    #[arg(long, value_name = "TIME", allow_hyphen_values = true)]
     until: Option<String>,
     /// Filter by type, event, secret, config, node, or service
     #[arg(short, long = "filter", value_name = "KEY=VALUE")]
@@ -79,15 +78,21 @@ pub(crate) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
         filter.strip_prefix("event=").map_or(Ok(()), check_action)?;
     }
     let mut query = vec![filter_query(&args.filters)?];
-    for (name, text) in [("since", &args.since), ("until", &args.until)] {
-        if let Some(text) = text {
-            query.push(format!("{name}={}", segment(&unix_time(name, text)?)));
-        }
-    }
+    let since = PointInTime::from_flag("since", args.since.as_deref())?;
+    let until = PointInTime::from_flag("until", args.until.as_deref())?;
+    query.extend(since.map(|time| format!("since={}", time.unix())));
+    query.extend(until.map(|time| format!("until={}", time.unix())));
     query.retain(|part| !part.is_empty());
     let mut body = client
         .stream(&format!("/events?{}", query.join("&")))
         .await?;
+    // Docker's API doesn't report whether it has dropped any past events.
+    if since.or(until).is_some() {
+        output::note(
+            "note: a daemon keeps only its last 256 events, and none from before it started; for \
+             all changes to the cluster, run `waxseal audit ls`",
+        );
+    }
     let mut pending = Vec::new();
     while let Some(data) = next_body_chunk(&mut body, "events").await? {
         pending.extend_from_slice(&data);
@@ -101,6 +106,9 @@ pub(crate) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
                 "the daemon sent an event that is too long",
             ));
         }
+    }
+    if !until.is_some_and(PointInTime::has_passed) {
+        output::note("warning: the daemon ended the stream, so later events are missing");
     }
     Ok(())
 }
@@ -141,36 +149,6 @@ fn show(format: Format, line: &[u8]) -> Result<(), Failure> {
     )))
 }
 
-/// Converts a time argument to the Unix timestamp that the API expects.
-pub(super) fn unix_time(flag: &str, text: &str) -> Result<String, Failure> {
-    if text
-        .split('.')
-        .all(|part| !part.is_empty() && part.bytes().all(|byte| byte.is_ascii_digit()))
-    {
-        return Ok(text.to_owned());
-    }
-    if let Ok(time) = OffsetDateTime::parse(text, &Rfc3339) {
-        return Ok(seconds(time));
-    }
-    match time_before_now(text) {
-        Some(time) => Ok(seconds(time)),
-        None => Err(
-            Failure::usage(format!("--{flag} {text}: invalid time")).hint(
-                "use Unix seconds, a timestamp such as 2026-02-18T09:00:00Z, or a duration before \
-                 now such as 10m",
-            ),
-        ),
-    }
-}
-
-fn time_before_now(text: &str) -> Option<OffsetDateTime> {
-    output::now().checked_sub(duration(text).ok()?.try_into().ok()?)
-}
-
-fn seconds(time: OffsetDateTime) -> String {
-    format!("{}.{:09}", time.unix_timestamp(), time.nanosecond())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -199,18 +177,5 @@ mod tests {
             );
             assert!(check_action(right).is_ok(), "{right}");
         }
-    }
-
-    #[test]
-    fn times_are_read_in_three_forms() {
-        assert_eq!(unix_time("since", "1795149403.5").unwrap(), "1795149403.5");
-        assert_eq!(
-            unix_time("since", "1970-01-01T00:00:07Z").unwrap(),
-            "7.000000000"
-        );
-        assert!(unix_time("since", "10m").is_ok());
-        assert!(unix_time("since", "yesterday").is_err());
-        assert!(unix_time("since", "").is_err());
-        assert!(unix_time("since", "99999y").is_err());
     }
 }

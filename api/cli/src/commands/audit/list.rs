@@ -1,24 +1,21 @@
 //! `waxseal audit ls`.
 
-use std::{
-    collections::BTreeMap,
-    io::{self, IsTerminal},
-};
+use std::collections::BTreeMap;
 
 use serde_json::Value;
-use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 use waxseal_api_types::audit::AuditRecord;
 use waxseal_client::{Client, segment};
 use waxseal_cluster::counted;
 
+use super::search::{Search, warn_about_deleted_records};
 use crate::{
-    commands::events::unix_time,
     failure::Failure,
     output::{self, Format, Table},
+    point_in_time::{PointInTime, SINCE_HELP},
 };
 
-/// Maximum number of records that the daemon returns per request.
-const PAGE_RECORDS: usize = 1000;
+/// Default number of records in a table. Scripts get all of them.
+const TABLE_RECORDS: usize = 50;
 /// Maximum number of removed nodes with one name whose joins are found. Their IDs go into a URL.
 const MAX_REMOVED_NODES: usize = 100;
 /// The kinds of objects that a record can be about, starting with the most specific.
@@ -26,7 +23,7 @@ const OBJECTS: [&str; 8] = [
     "secret", "config", "service", "network", "user", "stack", "node", "request",
 ];
 
-/// List the latest records that match all of the filters
+/// List the records that match all of the filters
 ///
 /// Objects are matched by exact name or full ID, so the filters also find removed objects.
 #[derive(Debug, clap::Args)]
@@ -56,20 +53,18 @@ pub(crate) struct Args {
     /// Show only denied requests
     #[arg(long)]
     denied: bool,
-    /// Show records since this time: a duration such as 10m, a timestamp such as
-    /// 2026-02-18T09:00:00Z, or Unix seconds
-    #[arg(long, value_name = "TIME")]
+    #[arg(long, value_name = "TIME", allow_hyphen_values = true, help = SINCE_HELP)]
     since: Option<String>,
-    /// Show records until this time, in the same formats as --since
-    #[arg(long, value_name = "TIME")]
+    /// Stop at this time, in the same formats as --since
+    #[arg(long, value_name = "TIME", allow_hyphen_values = true)]
     until: Option<String>,
     /// Show records before this sequence number, to get the next page
     #[arg(long, value_name = "SEQ")]
     before: Option<u64>,
-    /// Maximum number of records
-    #[arg(short = 'n', long, value_name = "COUNT", default_value_t = 50)]
+    /// Show only this many of the latest records [default: 50 in a table, otherwise all]
+    #[arg(short = 'n', long, value_name = "COUNT")]
     #[arg(value_parser = clap::value_parser!(u32).range(1..=100_000))]
-    limit: u32,
+    limit: Option<u32>,
     /// Print only sequence numbers
     #[arg(short, long)]
     quiet: bool,
@@ -79,7 +74,9 @@ pub(crate) struct Args {
 }
 
 pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
-    let (mut query, limit) = (query(&args)?, args.limit as usize);
+    let since = PointInTime::from_flag("since", args.since.as_deref())?;
+    let until = PointInTime::from_flag("until", args.until.as_deref())?;
+    let mut query = query(&args, since, until);
     let objects = [
         &args.secret,
         &args.config,
@@ -99,61 +96,64 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
             segment(&removed_node_ids(client, name).await?)
         );
     }
-    let (mut records, mut before, mut missing) = (Vec::new(), args.before, 0);
-    loop {
-        let wanted = (limit - records.len()).min(PAGE_RECORDS);
-        let mut page_query = format!("limit={wanted}{query}");
-        page_query.extend(before.map(|before| format!("&before={before}")));
-        let page = client.audit_records().query(&page_query).await?;
-        let is_short = page.records.len() < wanted;
-        records.extend(page.records);
-        (before, missing) = (page.before, page.missing.saturating_add(missing));
-        let Some(before) = before.filter(|_| records.len() < limit) else {
-            break;
+    let is_table = args.format == Format::Table && !args.quiet;
+    let default_limit = if is_table { TABLE_RECORDS } else { usize::MAX };
+    let limit = args.limit.map_or(default_limit, |limit| limit as usize);
+    let mut search = Search::new(client, query, args.before);
+    if is_table {
+        print_table(search.latest(limit, |record| record).await?)?;
+    } else {
+        // A line takes much less memory than a parsed record.
+        let line = |record: AuditRecord| {
+            if args.quiet {
+                record.seq.to_string()
+            } else {
+                output::escape_json(&json_line(&record))
+            }
         };
-        if is_short && io::stderr().is_terminal() {
-            output::note(format!("searching the records before {before}"));
-        }
+        let lines = search.latest(limit, line).await?;
+        lines.into_iter().try_for_each(output::line)?;
     }
-    records.reverse();
-    print(&args, records)?;
-    if missing > 0 {
+    if search.missing > 0 {
         output::note(format!(
             "warning: skipped {} that this manager doesn't have; try again later, or use another \
              manager",
-            counted(missing, "record")
+            counted(search.missing, "record")
         ));
     }
-    if let Some(before) = before.filter(|_| args.format == Format::Table && !args.quiet) {
-        output::note(format!("to search older records, add --before {before}"));
+    match (search.before, since) {
+        (Some(before), _) => {
+            output::note(format!("to search older records, add --before {before}"))
+        }
+        (None, Some(since)) => warn_about_deleted_records(client, since).await?,
+        (None, None) => {}
     }
     Ok(())
 }
 
 /// Returns the IDs of the latest removed nodes with this name, separated by commas.
 async fn removed_node_ids(client: &Client, name: &str) -> Result<String, Failure> {
-    let query = format!(
-        "limit={MAX_REMOVED_NODES}&action=node.remove&node={}",
-        segment(name)
-    );
-    let (mut ids, mut before) = (Vec::new(), Some(u64::MAX));
-    while let Some(end) = before.filter(|_| ids.len() < MAX_REMOVED_NODES) {
-        let page_query = format!("{query}&before={end}");
-        let page = client.audit_records().query(&page_query).await?;
-        let records = page
-            .records
-            .iter()
-            .filter(|record| record.details.get("node").is_some_and(|node| node == name));
-        ids.extend(records.filter_map(|record| record.details.get("node_id").map(text)));
-        before = page.before;
+    let query = format!("&action=node.remove&node={}", segment(name));
+    let id = |record: AuditRecord| {
+        let is_named = record.details.get("node").is_some_and(|node| node == name);
+        record.details.get("node_id").filter(|_| is_named).map(text)
+    };
+    let found = Search::new(client, query, None)
+        .latest(usize::MAX, id)
+        .await?;
+    let mut ids: Vec<_> = found.into_iter().flatten().rev().collect();
+    if ids.len() > MAX_REMOVED_NODES {
+        output::note(format!(
+            "warning: {} removed nodes had this name, and records of all but the last \
+             {MAX_REMOVED_NODES} may be missing; search for those nodes by ID",
+            ids.len()
+        ));
+        ids.truncate(MAX_REMOVED_NODES);
     }
     Ok(ids.join(","))
 }
 
-fn query(args: &Args) -> Result<String, Failure> {
-    let time =
-        |flag, text: &Option<String>| text.as_ref().map(|text| rfc3339(flag, text)).transpose();
-    let (since, until) = (time("since", &args.since)?, time("until", &args.until)?);
+fn query(args: &Args, since: Option<PointInTime>, until: Option<PointInTime>) -> String {
     let filters = [
         ("user", &args.user),
         ("secret", &args.secret),
@@ -163,34 +163,19 @@ fn query(args: &Args) -> Result<String, Failure> {
         ("node", &args.node),
         ("action", &args.action),
         ("denied", &args.denied.then(|| "true".to_owned())),
-        ("since", &since),
-        ("until", &until),
+        ("since", &since.map(PointInTime::rfc3339)),
+        ("until", &until.map(PointInTime::rfc3339)),
     ];
     let pair =
         |(key, value): (_, &Option<String>)| Some(format!("&{key}={}", segment(value.as_ref()?)));
-    Ok(filters.into_iter().filter_map(pair).collect())
+    filters.into_iter().filter_map(pair).collect()
 }
 
-fn rfc3339(flag: &str, text: &str) -> Result<String, Failure> {
-    let unix = unix_time(flag, text)?;
-    let (seconds, fraction) = unix.split_once('.').unwrap_or((&unix, ""));
-    let nanos = format!("{seconds}{fraction:0<9.9}").parse().ok();
-    let time = nanos.and_then(|nanos| OffsetDateTime::from_unix_timestamp_nanos(nanos).ok());
-    time.and_then(|time| time.format(&Rfc3339).ok())
-        .ok_or_else(|| Failure::usage(format!("--{flag} {text}: the time is out of range")))
+fn json_line(record: &AuditRecord) -> String {
+    serde_json::to_string(record).expect("a record's keys are strings")
 }
 
-fn print(args: &Args, records: Vec<AuditRecord>) -> Result<(), Failure> {
-    if args.quiet {
-        return (records.iter()).try_for_each(|record| output::line(record.seq.to_string()));
-    }
-    if args.format == Format::Json {
-        return records.iter().try_for_each(|record| {
-            let line = serde_json::to_string(record);
-            let line = line.map_err(|error| Failure::refused(error.to_string()))?;
-            output::line(output::escape_json(&line))
-        });
-    }
+fn print_table(records: Vec<AuditRecord>) -> Result<(), Failure> {
     let mut table = Table::new(&["SEQ", "TIME", "ACTOR", "ACTION", "OBJECT", "DETAILS"]);
     for record in records {
         let mut details = record.details;

@@ -1,6 +1,7 @@
 //! `waxseal audit`: searches, exports, and verifies the audit log.
 
 mod list;
+mod search;
 pub(crate) mod verify;
 
 use std::path::PathBuf;
@@ -16,6 +17,7 @@ use waxseal_cluster::{
 use crate::{
     failure::Failure,
     output::{self, Format},
+    point_in_time::{PointInTime, SINCE_HELP},
 };
 
 const ROUTE: &str = "/waxseal/v1/audit";
@@ -44,6 +46,9 @@ pub(crate) struct ExportArgs {
     /// log no longer continues it
     #[arg(long, value_name = "FILE", conflicts_with = "from")]
     after: Option<PathBuf>,
+    #[arg(long, value_name = "TIME", allow_hyphen_values = true, help = SINCE_HELP)]
+    #[arg(conflicts_with_all = ["from", "after"])]
+    since: Option<String>,
     /// Keep printing new records, with a checkpoint after each batch
     #[arg(short, long)]
     follow: bool,
@@ -82,11 +87,15 @@ async fn show(
 async fn export(client: &Client, args: ExportArgs) -> Result<(), Failure> {
     let after = args.after.as_deref().map(verify::last_checkpoint);
     let mut after = after.transpose()?;
-    let from = args
+    let mut from = args
         .from
         .or(after.as_ref().map(|checkpoint| checkpoint.size));
     if let Some(from) = from {
         check_resumption(&client.get(ROUTE).await?, from, after.as_ref())?;
+    }
+    if let Some(since) = PointInTime::from_flag("since", args.since.as_deref())? {
+        from = search::first_since(client, since).await?;
+        search::warn_about_deleted_records(client, since).await?;
     }
     let mut path = format!("{ROUTE}/export?follow={}", args.follow);
     path.extend(from.map(|from| format!("&from={from}")));

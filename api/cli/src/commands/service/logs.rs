@@ -9,7 +9,11 @@ use hyper::body::Incoming;
 use waxseal_client::{Client, next_body_chunk, segment};
 
 use super::{ROUTE, tasks::Names};
-use crate::{failure::Failure, output};
+use crate::{
+    failure::Failure,
+    output,
+    point_in_time::{PointInTime, SINCE_HELP},
+};
 
 /// Size of a frame header: the stream number, three zero bytes, and a big-endian u32 length.
 const FRAME_HEADER_BYTES: usize = 8;
@@ -36,6 +40,8 @@ pub(crate) struct Args {
     /// Number of lines to show from the end of each task's log
     #[arg(short = 'n', long, value_name = "COUNT")]
     tail: Option<u64>,
+    #[arg(long, value_name = "TIME", allow_hyphen_values = true, help = SINCE_HELP)]
+    since: Option<String>,
     /// Show timestamps
     #[arg(short, long)]
     timestamps: bool,
@@ -120,17 +126,19 @@ pub(crate) async fn open(client: &Client, service: &str, query: &str) -> Result<
 }
 
 pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
+    let since = PointInTime::from_flag("since", args.since.as_deref())?;
     let service = client.service(&args.service).await?;
     let tail = args
         .tail
         .map_or_else(|| "all".to_owned(), |count| count.to_string());
     let flag = |is_set: bool| if is_set { "1" } else { "0" };
-    let query = format!(
+    let mut query = format!(
         "&follow={}&timestamps={}&details={}&tail={tail}",
         flag(args.follow),
         flag(args.timestamps),
         flag(args.details || !args.raw),
     );
+    query.extend(since.map(|time| format!("&since={}", time.unix())));
     let mut prefixes = TaskPrefixer {
         client,
         service_id: &service.id,
