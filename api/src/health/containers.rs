@@ -6,7 +6,7 @@ use waxseal_api_types::{
 };
 use waxseal_cluster::{
     State, is_final,
-    objects::{ContainerProblem, Node, Service, ServiceSpec, container_problem::Kind},
+    objects::{ContainerProblem, Node, NodeReport, Service, ServiceSpec, container_problem::Kind},
     plan::satisfies_all,
     service_name,
 };
@@ -30,7 +30,16 @@ pub(super) fn check(inputs: &Inputs, state: Option<&State>, findings: &mut Vec<F
         return;
     };
     for node in state.nodes() {
-        for problem in inputs.report(&node.id).iter().flat_map(|it| &it.containers) {
+        let problems = inputs.report(&node.id).map_or(&[][..], |it| &it.containers);
+        if problems.len() == NodeReport::MAX_CONTAINERS {
+            let name = state.node_label(node);
+            let text = format!("node {name} may have more container problems than it can report");
+            let found = finding(Code::CheckIncomplete, text)
+                .severity(Severity::Warning)
+                .about(node_subject(node));
+            findings.push(found.fix("fix the reported problems, and check again"));
+        }
+        for problem in problems {
             let task = state
                 .task(&problem.task_id)
                 .filter(|task| task.node_id == node.id);

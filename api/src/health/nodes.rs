@@ -136,6 +136,9 @@ fn versions(state: &State) -> Option<Finding> {
         (_, 2..) => ("nodes", all, Severity::Notice),
         _ => return None,
     };
-    let versions = Vec::from_iter(versions.into_iter().take(4)).join(" and ");
+    let versions = match Vec::from_iter(versions) {
+        many if many.len() > 4 => format!("{} different versions", many.len()),
+        few => few.join(" and "),
+    };
     Some(finding(Code::MixedVersions, format!("the {who} run {versions}")).severity(severity))
 }

@@ -69,11 +69,19 @@ impl Hub {
                             records,
                             "dropped events because changes arrived faster than they were read"
                         );
+                        self.disconnect_readers();
                     }
                     Err(RecvError::Closed) => break,
                 }
             }
             tokio::time::sleep(FOLLOW_RETRY_DELAY).await;
+        }
+    }
+
+    /// Ends every stream with an error, so that no reader misses events without knowing it.
+    fn disconnect_readers(&self) {
+        for reader in self.inner.lock().readers.drain(..) {
+            reader.lines.send_last(Bytes::from_static(TOO_SLOW));
         }
     }
 

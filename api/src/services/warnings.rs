@@ -54,10 +54,15 @@ pub(super) fn warnings(
         state.restored_settings_warning(spec),
         unschedulable_warning(state, &service, now).or_else(|| old_engines(state, &service)),
     ];
-    let mistakes = file_modes(spec).into_iter().chain(unused_labels(spec));
+    let mut mistakes = Vec::from_iter(file_modes(spec).into_iter().chain(unused_labels(spec)));
+    if mistakes.len() > MAX_MISTAKES {
+        let omitted = waxseal_cluster::counted(mistakes.len() - MAX_MISTAKES, "more warning");
+        mistakes.truncate(MAX_MISTAKES);
+        mistakes.push(format!("omitted {omitted} about files and labels"));
+    }
     let warnings = warnings.into_iter().flatten();
     let warnings = warnings.chain(state.identity_name_warnings(spec));
-    warnings.chain(mistakes.take(MAX_MISTAKES)).collect()
+    warnings.chain(mistakes).collect()
 }
 
 /// Warns about modes that were probably meant to be octal, such as `mode: 600` in a stack file.

@@ -133,6 +133,11 @@ pub fn is_reachable(node: &Node) -> bool {
     status.is_some_and(|status| status.leader || status.reachability() == Reachability::Reachable)
 }
 
+impl super::NodeReport {
+    /// Maximum number of container problems that the leader keeps for each node.
+    pub const MAX_CONTAINERS: usize = 32;
+}
+
 pub(crate) fn has_availability(node: &Node, availability: Availability) -> bool {
     let spec = node.spec.as_ref();
     spec.is_some_and(|spec| spec.availability == availability as i32)

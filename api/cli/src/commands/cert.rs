@@ -17,6 +17,11 @@ const ROUTE: &str = "/waxseal/v1/certificates";
 /// Number of serial digits shown in the table, which is enough for `inspect` and `revoke`.
 const SHORT_SERIAL_DIGITS: usize = 16;
 
+/// Default number of certificates in a table.
+const TABLE_LIMIT: u32 = 1000;
+/// The highest limit that the daemon accepts.
+const MAX_LIMIT: u32 = 10_000;
+
 /// List and revoke node certificates
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
@@ -38,9 +43,9 @@ pub(crate) struct ListArgs {
     /// requested), origin (init, join, renewal, operator, rotation, return), token, or serial
     #[arg(short, long = "filter", value_name = "KEY=VALUE")]
     filters: Vec<String>,
-    /// Maximum number of certificates to show
-    #[arg(long, default_value_t = 1000, value_name = "COUNT")]
-    limit: u32,
+    /// Maximum number of certificates to show [default: 1000 in a table, otherwise 10000]
+    #[arg(long, value_name = "COUNT")]
+    limit: Option<u32>,
     #[command(flatten)]
     shown: ListFormat,
 }
@@ -98,21 +103,34 @@ async fn list(client: &Client, args: ListArgs) -> Result<(), Failure> {
     let mut filters = args.filters;
     filters.extend(args.node.map(|node| format!("node={node}")));
     let query = filter_query(&filters)?;
-    let request = client
-        .certificates()
-        .query(&format!("limit={}", args.limit));
+    let limit = args.limit.unwrap_or(if args.shown.is_table() {
+        TABLE_LIMIT
+    } else {
+        MAX_LIMIT
+    });
+    let request = client.certificates().query(&format!("limit={limit}"));
     let raw = request.query(&query).raw().await?;
+    let count = raw["certificates"].as_array().map_or(0, Vec::len) as u64;
+    let omission = raw["total"]
+        .as_u64()
+        .filter(|total| count < *total)
+        .map(|total| {
+            format!(
+                "showing the newest {count} of {total}; use --filter to narrow the list, or raise \
+             --limit"
+            )
+        });
     let list = args.shown.print_or_decode(raw, |list: &Certificates| {
         let certificates = list.certificates.iter();
         certificates.map(|one| one.serial.clone()).collect()
     });
     let Some(list) = list? else {
+        omission.into_iter().for_each(output::note);
         return Ok(());
     };
     let mut table = Table::new(&[
         "SERIAL", "NODE", "ROLE", "STATUS", "ORIGIN", "ISSUED", "EXPIRES",
     ]);
-    let (count, total) = (list.certificates.len(), list.total);
     for one in list.certificates {
         table.row([
             one.serial.chars().take(SHORT_SERIAL_DIGITS).collect(),
@@ -129,14 +147,7 @@ async fn list(client: &Client, args: ListArgs) -> Result<(), Failure> {
         ]);
     }
     table.print()?;
-    if count < total {
-        output::line(format!(
-            "showing the newest {count} of {total}; use --filter to narrow the list, or raise \
-             --limit"
-        ))
-    } else {
-        Ok(())
-    }
+    omission.map_or(Ok(()), output::line)
 }
 
 async fn inspect(client: &Client, args: InspectArgs) -> Result<(), Failure> {

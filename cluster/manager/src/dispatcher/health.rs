@@ -11,8 +11,6 @@ use super::{Session, Sessions, clock::millis};
 const MAX_PROBLEMS: usize = 16;
 /// Maximum length of a problem's code, message, or cause, in characters.
 const MAX_TEXT_CHARS: usize = 600;
-/// Maximum number of container problems per node. The rest appear as these are fixed.
-const MAX_CONTAINERS: usize = 32;
 /// Maximum length of an ID or a task's name, which consists of a service name and two IDs.
 const MAX_NAME_CHARS: usize = 128;
 
@@ -70,7 +68,7 @@ pub(crate) fn sanitize_report(report: &mut NodeReport) {
             *text = escaped.chars().take(MAX_TEXT_CHARS).collect();
         }
     }
-    report.containers.truncate(MAX_CONTAINERS);
+    report.containers.truncate(NodeReport::MAX_CONTAINERS);
     report.containers.shrink_to_fit();
     for it in &mut report.containers {
         // These values appear in commands that an operator may paste into a shell.
@@ -115,7 +113,7 @@ mod tests {
         };
         sanitize_report(&mut report);
         assert_eq!(report.problems.len(), MAX_PROBLEMS);
-        assert_eq!(report.containers.len(), MAX_CONTAINERS);
+        assert_eq!(report.containers.len(), NodeReport::MAX_CONTAINERS);
         assert_eq!(report.containers[0].container_id, "xy");
         let problem = &report.problems[0];
         assert_eq!(problem.code, "low_disk_space");
