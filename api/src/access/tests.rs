@@ -71,6 +71,8 @@ const ALLOWED: &str = "
     DV GET /waxseal/v1/configs/rollouts
     DV GET /waxseal/v1/secrets/certificates
     DV GET /waxseal/v1/configs/certificates
+    DV GET /waxseal/v1/secrets/usage
+    DV GET /waxseal/v1/configs/usage
     DV GET /waxseal/v1/secrets/{id}/versions
     DV GET /waxseal/v1/configs/{id}/versions
     DV GET /waxseal/v1/secrets/origins

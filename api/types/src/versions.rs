@@ -354,6 +354,23 @@ pub struct RestoredTask {
     pub approved: bool,
 }
 
+/// The age of a secret's or config's value, and the services that use it.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct CurrentValue {
+    /// The ID of the secret or config.
+    pub id: String,
+    /// When the value last changed, which includes rollbacks. Null if a rollback restored the value
+    /// below feature level 19, which didn't record the time.
+    pub changed_at: Option<DateTime>,
+    /// When the value was stored. This is earlier than `changed_at` if a rollback restored it.
+    pub created_at: DateTime,
+    /// True if the value was rejected, but hasn't been rolled back.
+    pub rejected: bool,
+    /// The sorted names of the visible services whose spec or unfinished tasks use the object.
+    pub services: Vec<String>,
+}
+
 /// A secret or config that is not in use.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]

@@ -378,6 +378,12 @@ fn secrets_and_configs(scene: &Scene, manager: &Waxseal) -> Result<()> {
         !whole.contains("Data") && !whole.contains("aHVudGVyMg"),
         "{whole}"
     );
+    let listed = json(manager, &["config", "ls"])?;
+    ensure!(
+        listed[0]["Usage"]["changed_at"] == listed[0]["CreatedAt"],
+        "{listed}"
+    );
+    ensure!(manager.cli.ok(&["secret", "ls"])?.contains("VALUE CHANGED"));
     let config = manager.cli.ok(&["config", "inspect", "app"])?;
     ensure!(config.contains("colour = green"), "{config}");
     ensure!(manager.cli.ok(&["config", "ls"])?.contains("app"));

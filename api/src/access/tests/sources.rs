@@ -154,6 +154,48 @@ async fn a_deployer_sees_only_the_dates_of_its_own_certificates() {
 }
 
 #[tokio::test]
+async fn usage_ignores_unchanged_deploys_and_hides_other_stacks() {
+    let world = World::new().await;
+    let (admin, deployer) = (world.user(Role::Admin), world.user(Role::Deployer));
+    for (kind, noun) in [("secrets", "Secret"), ("configs", "Config")] {
+        let id = admin.get(&format!("/{kind}/shop_x")).await.json()["ID"].take();
+        let names = ["bank", "shop"].map(|stack| format!("{stack}_{kind}"));
+        for name in &names {
+            let file = json!({"Name": "x", "UID": "0", "GID": "0", "Mode": 0o444});
+            let reference =
+                json!({format!("{noun}ID"): id, format!("{noun}Name"): "shop_x", "File": file});
+            let spec = json!({
+                "Name": name, "Mode": {"Replicated": {"Replicas": 0}},
+                "TaskTemplate": {"ContainerSpec": {"Image": "bb:1", format!("{noun}s"): [reference]}},
+            });
+            let created = admin.post("/services/create", &spec).await;
+            assert_eq!(created.status, 201, "{}", created.text);
+        }
+        let path = format!("/waxseal/v1/{kind}/usage");
+        let before = deployer.get(&path).await.json();
+        assert_eq!(before.as_array().unwrap().len(), 1, "{before}");
+        assert_eq!(before[0]["services"], json!(names[1..]));
+        assert!(
+            admin
+                .get(&path)
+                .await
+                .text
+                .contains(&json!(names).to_string())
+        );
+        let object = admin.get(&format!("/{kind}/shop_x")).await.json();
+        assert_eq!(before[0]["changed_at"], object["CreatedAt"]);
+        let labels = json!({"com.docker.stack.namespace": "shop"});
+        let spec = json!({"Name": "shop_x", "Labels": labels, "Data": super::ENCODED_MARKER});
+        let update = format!(
+            "/{kind}/shop_x/update?version={}",
+            object["Version"]["Index"]
+        );
+        assert_eq!(admin.post(&update, &spec).await.status, 200);
+        assert_eq!(deployer.get(&path).await.json(), before);
+    }
+}
+
+#[tokio::test]
 async fn a_suggested_name_never_comes_from_another_stack() {
     let world = World::new().await;
     let (admin, deployer) = (world.user(Role::Admin), world.user(Role::Deployer));

@@ -3,14 +3,15 @@
 
 mod tasks;
 mod update;
+mod values;
 
 use std::collections::BTreeSet;
 
 use axum::{extract::State, http::StatusCode, response::Response};
 use time::OffsetDateTime;
 use waxseal_api_types::versions::{
-    CurrentVersion, RestoredTask, Rollout, SecretRollout, StoredCertificate, StoredVersion, Unused,
-    Versions, VersionsRequest,
+    CurrentValue, CurrentVersion, RestoredTask, Rollout, SecretRollout, StoredCertificate,
+    StoredVersion, Unused, Versions, VersionsRequest,
 };
 use waxseal_cluster::{
     PayloadId, SAFE_SECRETS_LEVEL, State as ClusterState,
@@ -93,6 +94,20 @@ pub(crate) fn routes() -> Routes {
             Permission::ReadVersions,
             doc("List when the certificates in configs expire").lists::<StoredCertificate>(),
             async |api, scope| list_certificates(Kind::Config, api, scope).await,
+        )
+        .get(
+            "/waxseal/v1/secrets/usage",
+            Permission::ReadVersions,
+            doc("List when each secret's value last changed, and the services that use it")
+                .lists::<CurrentValue>(),
+            async |api, scope| values::list(Kind::Secret, api, scope).await,
+        )
+        .get(
+            "/waxseal/v1/configs/usage",
+            Permission::ReadVersions,
+            doc("List when each config's value last changed, and the services that use it")
+                .lists::<CurrentValue>(),
+            async |api, scope| values::list(Kind::Config, api, scope).await,
         )
         .get(
             "/waxseal/v1/secrets/{id}/versions",

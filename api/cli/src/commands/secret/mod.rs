@@ -18,7 +18,7 @@ use tokio::sync::OnceCell;
 use waxseal_api_types::{
     docker::{Labels, PayloadSummary},
     sources::{Origins, SecretOrigin},
-    versions::{StoredCertificate, Unused},
+    versions::{CurrentValue, StoredCertificate, Unused},
 };
 use waxseal_client::Client;
 use zeroize::Zeroizing;
@@ -263,6 +263,8 @@ struct Listed {
     origin: Option<SecretOrigin>,
     #[serde(rename = "Certificate")]
     certificate: Option<StoredCertificate>,
+    #[serde(rename = "Usage")]
+    value: Option<CurrentValue>,
 }
 
 pub(crate) async fn run(client: &Client, command: Command) -> Result<(), Failure> {
@@ -374,6 +376,8 @@ async fn list(client: &Client, kind: Kind, args: ListArgs) -> Result<(), Failure
 
 fn print_list(objects: Vec<Listed>, origins: &Origins) -> Result<(), Failure> {
     let mut headings = vec!["ID", "NAME", "CREATED", "UPDATED"];
+    let has_values = objects.iter().any(|object| object.value.is_some());
+    headings.extend(has_values.then_some("VALUE CHANGED"));
     let has_certificates = objects.iter().any(|object| object.certificate.is_some());
     headings.extend(has_certificates.then_some("CERTIFICATE EXPIRES"));
     if objects.iter().any(|object| object.origin.is_some()) {
@@ -384,12 +388,20 @@ fn print_list(objects: Vec<Listed>, origins: &Origins) -> Result<(), Failure> {
         payload,
         origin,
         certificate,
+        value,
     } in objects
     {
         let (created, updated) = (ago(&payload.created_at), ago(&payload.updated_at));
         let origin = origin.unwrap_or_default();
         let [success, error] = status_cells(&origin.status);
         let mut cells = vec![payload.id, payload.spec.name, created, updated];
+        if has_values {
+            cells.push(
+                value
+                    .map(|it| origin::last_change(&it, ago))
+                    .unwrap_or_default(),
+            );
+        }
         if has_certificates {
             cells.push(certificate.map(origin::expiration).unwrap_or_default());
         }
@@ -448,6 +460,7 @@ fn print(raw: Value) -> Result<(), Failure> {
         payload,
         origin,
         certificate,
+        value,
     } = decode_response(raw)?;
     let mut pairs = Pairs::default();
     pairs
@@ -457,6 +470,11 @@ fn print(raw: Value) -> Result<(), Failure> {
         .add("Created", payload.created_at.0)
         .add("Updated", payload.updated_at.0)
         .add_all("Certificate expires", certificate.map(origin::expiration));
+    if let Some(value) = value {
+        pairs
+            .add("Value changed", origin::last_change(&value, str::to_owned))
+            .add_all("Services", value.services);
+    }
     if let Some(origin) = &origin {
         origin::describe(&mut pairs, origin);
     }

@@ -1,11 +1,12 @@
-//! Shows where secrets come from and when their certificates expire, and lists retained values.
+//! Shows where values come from, when they changed, and when their certificates expire. Also lists
+//! retained values.
 
 use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
 use waxseal_api_types::{
     sources::{Origins, RetainedValue, SecretOrigin},
-    versions::StoredCertificate,
+    versions::{CurrentValue, StoredCertificate},
 };
 use waxseal_client::{Client, Error};
 use waxseal_cluster::{counted, shell_word};
@@ -24,6 +25,7 @@ pub(super) const GENERATE: &str = "generate";
 pub(super) struct Details {
     pub(super) origins: Origins,
     certificates: Vec<StoredCertificate>,
+    values: Vec<CurrentValue>,
 }
 
 impl Details {
@@ -31,6 +33,11 @@ impl Details {
     pub(super) async fn read(client: &Client, kind: Kind) -> Details {
         let path = format!("/waxseal/v1{}/certificates", kind.route);
         let certificates = or_warn(client.get(&path).await, "when certificates expire");
+        let path = format!("/waxseal/v1{}/usage", kind.route);
+        let values = or_warn(
+            client.get(&path).await,
+            "when values changed, or their services",
+        );
         let mut origins = Origins::default();
         if kind.route == SECRET.route {
             origins = or_warn(client.secret_origins().await, "where secrets come from");
@@ -38,10 +45,11 @@ impl Details {
         Details {
             origins,
             certificates,
+            values,
         }
     }
 
-    /// Adds the fields `Origin` and `Certificate` to the objects that have them.
+    /// Adds the fields `Origin`, `Certificate`, and `Usage` to the objects that have them.
     pub(super) fn attach<'a>(&self, objects: impl IntoIterator<Item = &'a mut Value>) {
         let mut fields = BTreeMap::<&str, Vec<_>>::new();
         for origin in &self.origins.secrets {
@@ -53,6 +61,10 @@ impl Details {
         for certificate in &self.certificates {
             let field = ("Certificate", json!(certificate));
             fields.entry(&certificate.id).or_default().push(field);
+        }
+        for value in &self.values {
+            let field = ("Usage", json!(value));
+            fields.entry(&value.id).or_default().push(field);
         }
         for object in objects {
             let own = object["ID"].as_str().and_then(|id| fields.remove(id));
@@ -76,6 +88,21 @@ fn or_warn<T: Default>(result: Result<T, Error>, what: &str) -> T {
 pub(super) fn expiration(certificate: StoredCertificate) -> String {
     let expires_at = certificate.expires_at.as_deref();
     expires_at.map_or_else(|| "not issued yet (placeholder)".to_owned(), until)
+}
+
+/// Describes when a value last changed. A rollback must not make an old value look new.
+pub(super) fn last_change(value: &CurrentValue, show: fn(&str) -> String) -> String {
+    let mut text = value
+        .changed_at
+        .as_deref()
+        .map_or_else(|| "not recorded".to_owned(), show);
+    if value.changed_at.as_deref() != Some(&*value.created_at) {
+        text += &format!(" (rolled back to a value from {})", show(&value.created_at));
+    }
+    if value.rejected {
+        text += " (rejected)";
+    }
+    text
 }
 
 /// Warns if a secret has only a placeholder, given the response about its versions.
