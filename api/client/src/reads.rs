@@ -87,6 +87,7 @@ reads! {
     config(id) -> docker::PayloadSummary = "/configs/{id}";
 
     status() -> status::NodeStatus = "/waxseal/v1/status";
+    health() -> status::Health = "/waxseal/v1/healthz";
     findings() -> findings::Diagnosis = "/waxseal/v1/findings";
     whoami() -> users::ClientRole = "/waxseal/v1/whoami";
     managers() -> managers::Managers = "/waxseal/v1/managers";

@@ -3,6 +3,7 @@
 use waxseal_api_types::{
     WarningCode as Code,
     findings::{Finding, Severity},
+    managers::Quorum,
 };
 use waxseal_cluster::{
     State, counted,
@@ -25,7 +26,7 @@ pub(super) fn check(inputs: &Inputs, state: &State, findings: &mut Vec<Finding>)
     if !inputs.has_leader() {
         return;
     }
-    if up < total && up <= total / 2 + 1 {
+    if Quorum::of(total).is_at_risk(up) {
         let text = format!(
             "only {up} of {} are reachable, so losing another one blocks all changes",
             counted(total, "manager")
@@ -122,7 +123,7 @@ fn peer_obstacle(inputs: &Inputs, state: &State, node: &Node) -> Option<(String,
     let has_broken_link =
         problems.any(|problem| Code::from_name(&problem.code) == Code::ManagerLinkDown);
     let (total, up) = count(state);
-    (has_broken_link || up <= total / 2 + 1).then(|| {
+    (has_broken_link || up <= Quorum::of(total).needed).then(|| {
         let reason = "the other managers would have no quorum to unlock it";
         let fix = "start or add managers, and check that they can reach each other, before you \
                    restart this one";

@@ -19,7 +19,7 @@ use crate::{
     docker::swarm::normalize_remote_addr,
     http::{
         error::{ApiError, Problem},
-        extract::Json,
+        extract::{Json, Params},
         respond,
         routes::{Permission, Routes, doc},
         state::ApiState,
@@ -32,7 +32,9 @@ pub(crate) fn routes() -> Routes {
         .get(
             "/waxseal/v1/managers",
             Permission::Admin,
-            doc("List the managers and show the leader and quorum").returns::<Managers>(),
+            doc("List the managers and show the leader and quorum")
+                .query(&["probe"])
+                .returns::<Managers>(),
             list,
         )
         .post(
@@ -44,17 +46,16 @@ pub(crate) fn routes() -> Routes {
 }
 
 pub(super) fn quorum(group: &ManagerGroup) -> Quorum {
-    let voters = group.members.iter().filter(|member| member.voter).count();
-    Quorum {
-        voters,
-        needed: voters / 2 + 1,
-    }
+    Quorum::of(group.members.iter().filter(|member| member.voter).count())
 }
 
 /// Each manager's hostname and status by node ID, as recorded in the state by the leader.
 type RecordedManagers = BTreeMap<String, (String, Option<ManagerStatus>)>;
 
-async fn list(State(api): State<ApiState>) -> Result<Response, Problem> {
+/// The leader takes a few seconds to notice that a manager is gone. With `probe`, a manager is
+/// reachable only if it also accepts a connection now.
+async fn list(State(api): State<ApiState>, params: Params) -> Result<Response, Problem> {
+    let must_probe = params.flag("probe")?;
     let Some(group) = api.node.managers() else {
         // This node isn't running a manager, so return the same error as other routes.
         api.read(|_| ()).await?;
@@ -62,11 +63,14 @@ async fn list(State(api): State<ApiState>) -> Result<Response, Problem> {
     };
     let (mut known, mut probes) = (RecordedManagers::new(), None);
     let mut read = |state: &waxseal_cluster::State| known = recorded_managers(state);
-    if group.leader.is_none() || api.read(&mut read).await.is_err() {
+    let is_outdated = group.leader.is_none() || api.read(&mut read).await.is_err();
+    if is_outdated {
         // The local state still has the hostnames, but its reachability is outdated.
         probes = api.node.probe_managers().await;
         api.store.with_applied_state(0, &mut read);
         known.values_mut().for_each(|(_, status)| *status = None);
+    } else if must_probe {
+        probes = api.node.probe_managers().await;
     }
     let own_id = api.node.local().node_id;
     let quorum = quorum(&group);
@@ -86,12 +90,13 @@ async fn list(State(api): State<ApiState>) -> Result<Response, Problem> {
                     Some(failed) if failed.contains_key(&member.node_id) => {
                         Reachability::Unreachable
                     }
-                    Some(_) => Reachability::Reachable,
-                    None if is_leader || is_self => Reachability::Reachable,
-                    None => status.map_or(Reachability::Unknown, |status| {
+                    Some(_) if is_outdated => Reachability::Reachable,
+                    _ if is_leader || is_self => Reachability::Reachable,
+                    _ => status.map_or(Reachability::Unknown, |status| {
                         status.reachability().to_json()
                     }),
                 },
+                unwritable: !member.writable,
                 addr: member.addr,
                 node_id: member.node_id,
                 is_self,

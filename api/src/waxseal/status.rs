@@ -136,6 +136,7 @@ async fn status(State(api): State<ApiState>) -> Result<Response, Problem> {
         node_id: some(local.node_id),
         node_addr: some(local.node_addr),
         role,
+        has_session: Some(api.node.has_session()),
         certificate_expires_at: api.node.certificate_expiry().map(time_text),
         certificate_renews_at: api.node.certificate_renewal().map(time_text),
         managers,

@@ -37,6 +37,22 @@ pub struct Quorum {
     pub needed: usize,
 }
 
+impl Quorum {
+    /// Returns the quorum for this number of voters.
+    pub fn of(voters: usize) -> Quorum {
+        Quorum {
+            voters,
+            needed: voters / 2 + 1,
+        }
+    }
+
+    /// Returns true if a voter is down and the cluster can't lose another one. One or two voters
+    /// can never lose any, so they are at risk only if they aren't all up.
+    pub fn is_at_risk(&self, up: usize) -> bool {
+        up < self.voters && up <= self.needed
+    }
+}
+
 /// A member of the Raft group.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
@@ -50,6 +66,9 @@ pub struct Manager {
     pub leader: bool,
     /// `reachable`, `unreachable`, or `unknown`.
     pub reachability: Reachability,
+    /// True if the manager is known to be unable to store changes, such as when its disk is full.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub unwritable: bool,
     /// True for the manager that sent this response.
     #[serde(rename = "self")]
     pub is_self: bool,

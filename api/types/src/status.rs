@@ -21,6 +21,8 @@ pub struct NodeStatus {
     pub node_addr: Option<String>,
     /// `manager`, `worker`, or `becoming a manager`.
     pub role: Option<LocalRole>,
+    /// True if this node has a session with a manager, so that it can receive tasks.
+    pub has_session: Option<bool>,
     pub certificate_expires_at: Option<DateTime>,
     pub certificate_renews_at: Option<DateTime>,
     pub managers: Vec<ManagerAddress>,

@@ -196,6 +196,25 @@ fn a_minority_dies_under_load_and_comes_back() -> Result<()> {
 }
 
 #[test]
+fn a_wait_ends_only_when_the_cluster_can_lose_a_manager() -> Result<()> {
+    local_scenario("status-wait", |scene| {
+        let mut group = Managers::start(scene, 3, &[])?;
+        let wait = |timeout| ["status", "--wait", "--timeout", timeout];
+        group.nodes[1].cli.ok(&wait("1m"))?;
+        // The leader hasn't noticed this yet when the next command starts.
+        group.nodes[2].kill()?;
+        let error = group.nodes[1].cli.fails(&wait("1s"))?;
+        ensure!(error.contains("with 2 of 3 managers up"), "{error}");
+        ensure!(group.nodes[2].cli.run(&wait("0s"))?.code == 3);
+        group.nodes[2].up()?;
+        group.nodes[2].cli.ok(&wait("1m"))?;
+        let status = group.nodes[2].engine.get("/waxseal/v1/status")?;
+        ensure!(status["group"]["managers_up"] == 3, "{status}");
+        Ok(())
+    })
+}
+
+#[test]
 fn all_die_at_once_and_come_back() -> Result<()> {
     local_scenario("all-die", |scene| {
         let mut group = Managers::start(scene, 3, &[])?;

@@ -1,5 +1,7 @@
 //! `waxseal status`.
 
+mod ready;
+
 use waxseal_api_types::{
     WarningCode,
     docker::LocalNodeState,
@@ -15,6 +17,7 @@ use crate::{
     },
     failure::{Exit, Failure},
     output::{self, Format, Pairs, ago, decode_response, shown, until},
+    wait::WaitFlags,
 };
 
 /// Maximum number of problems in the rest of the cluster to list.
@@ -24,7 +27,14 @@ const MAX_FINDINGS: usize = 4;
 ///
 /// To check the whole cluster and get an exit code for it, run `waxseal doctor`. Exits with code 4 if this node is a locked manager.
 #[derive(Debug, clap::Args)]
+#[command(mut_args = WaitFlags::optional(
+    "Wait until this node is ready and, on a manager, the cluster can lose another manager; with \
+     fewer than three managers, all must be reachable",
+    "Maximum time to wait; implies --wait [default: no limit]",
+))]
 pub(crate) struct Args {
+    #[command(flatten)]
+    wait: WaitFlags,
     #[arg(long, value_enum, default_value_t, help = "Output format")]
     format: Format,
 }
@@ -55,6 +65,9 @@ pub(crate) async fn warn_about_live_restore(client: &Client) {
 }
 
 pub(crate) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
+    if args.wait.is_requested() {
+        ready::wait(client, args.wait.timeout).await?;
+    }
     let raw: serde_json::Value = client.get("/waxseal/v1/status").await?;
     let is_locked = raw["state"] == LocalNodeState::Locked.as_str();
     match args.format {

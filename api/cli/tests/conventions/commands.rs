@@ -129,7 +129,7 @@ pub(crate) const COMMANDS: &[(&str, &[Kind])] = &[
     ("stack inspect", &[Reports]),
     ("stack ls", &[Lists("")]),
     ("stack release", &[NoResult, REMOVES]),
-    ("status", &[Reports]),
+    ("status", &[Reports, Waits("", "/status")]),
     ("swarm dismiss-exposure", &[NoResult]),
     ("swarm dismiss-recovery", &[NoResult]),
     ("swarm init", &[Reports, Destroys("--force-new-cluster")]),

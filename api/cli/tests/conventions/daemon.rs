@@ -201,6 +201,9 @@ fn response(request: &str, command: &str, has_changed: bool) -> Value {
         }
         ("POST", "/networks/keys/rotate") => json!({"all": true}),
         (_, "/info") => json!({"Swarm": {"LocalNodeState": "inactive", "NodeID": "id-a"}}),
+        (_, "/status") if command.starts_with("status") => {
+            json!({"state": "active", "role": "worker"})
+        }
         (_, "/status") => json!({"state": "active", "role": "manager"}),
         (_, "/swarm") if command.starts_with("swarm update --autolock=true") => json!({"Spec": {}}),
         (_, "/swarm") => json!({"Spec": {"EncryptionConfig": {"AutoLockManagers": true}}}),
@@ -247,7 +250,7 @@ fn response(request: &str, command: &str, has_changed: bool) -> Value {
         }
         // The engine's node disappears when it is adopted.
         (_, "/nodes") if has_changed => json!([]),
-        (_, "/restore/tasks" | "/unlock-key/warnings") => json!([]),
+        (_, "/restore/tasks" | "/secrets/usage" | "/unlock-key/warnings") => json!([]),
         (_, "/secrets/x2/versions" | "/secrets/id-x2/versions") => {
             let old = (!has_changed).then(|| json!({"version": 1}));
             let versions: Vec<_> = [json!({"version": 2})].into_iter().chain(old).collect();
