@@ -1,4 +1,5 @@
-//! Runs the commands in the tutorial and the README's quick start, and checks their output.
+//! Runs the commands in the tutorial, the quick start, and the automation guide, and checks
+//! their output.
 //!
 //! Each host is a network namespace with a Docker Engine behind a Waxseal daemon, like a host after
 //! `waxseal engine attach`. The hosts have no systemd and no internet access, so the test differs
@@ -7,6 +8,7 @@
 //! - `systemctl restart waxseal` restarts the daemon directly.
 //! - `busybox` is a local image, and `docker service create` doesn't look it up in a registry.
 //! - The addresses are those of the test's network.
+//! - The contexts `staging` and `production` both point to the host's own daemon.
 
 mod transcript;
 
@@ -29,6 +31,13 @@ const WITH_HOST_NAME: [&str; 5] = [
     "-c",
     "hostname \"$0\" && exec \"$@\"",
 ];
+/// Creates the contexts that the automation guide expects.
+const CONTEXTS: &str = "```console
+$ docker context create staging --docker host=$DOCKER_HOST
+...
+$ docker context create production --docker host=$DOCKER_HOST
+...
+```";
 
 #[test]
 #[ignore = "needs root and Docker Engine; run tests/run"]
@@ -47,6 +56,14 @@ fn the_tutorial_works_as_written() -> Result<()> {
 fn the_quick_start_works_as_written() -> Result<()> {
     scenario("quick-start", |scene| {
         follow(scene, "README.md", &["host1"])
+    })
+}
+
+#[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
+fn the_automation_guide_works_as_written() -> Result<()> {
+    scenario("automation", |scene| {
+        follow(scene, "docs/how-to/automation.md", &["host1"])
     })
 }
 
@@ -100,12 +117,16 @@ impl Host {
         )];
         let daemon = Waxseal::start(scene, &format!("{name}-waxseal"), &options)?;
         fs::create_dir(daemon.dir().join("home"))?;
-        Ok(Host {
+        let host = Host {
             name,
             daemon,
             _engine: engine,
             enter: switch.space(index).enter(),
-        })
+        };
+        for step in transcript::parse(CONTEXTS)? {
+            host.run(scene, &step, &step.command)?;
+        }
+        Ok(host)
     }
 
     /// Runs a step and returns its output. `token` is the join token that was printed last.
@@ -138,6 +159,7 @@ impl Host {
                 format!("{}:{docker}:{}", programs.display(), env::var("PATH")?),
             )
             .env("DOCKER_HOST", format!("unix://{}", socket.display()))
+            .env("API_KEY", "example")
             .env("HOME", &home)
             .current_dir(&home);
         let output = run(&mut command, COMMAND_TIMEOUT)?;
