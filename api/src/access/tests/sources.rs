@@ -160,13 +160,19 @@ async fn usage_ignores_unchanged_deploys_and_hides_other_stacks() {
     for (kind, noun) in [("secrets", "Secret"), ("configs", "Config")] {
         let id = admin.get(&format!("/{kind}/shop_x")).await.json()["ID"].take();
         let names = ["bank", "shop"].map(|stack| format!("{stack}_{kind}"));
+        let policy = format!("/waxseal/v1/{kind}/shop_x/policy");
+        let grant = json!({"stacks": ["shop"], "services": [names[0]]});
+        assert_eq!(admin.post(&policy, &grant).await.status, 200);
         for name in &names {
             let file = json!({"Name": "x", "UID": "0", "GID": "0", "Mode": 0o444});
             let reference =
                 json!({format!("{noun}ID"): id, format!("{noun}Name"): "shop_x", "File": file});
             let spec = json!({
                 "Name": name, "Mode": {"Replicated": {"Replicas": 0}},
-                "TaskTemplate": {"ContainerSpec": {"Image": "bb:1", format!("{noun}s"): [reference]}},
+                "TaskTemplate": {
+                    "Networks": [{"Target": "none"}],
+                    "ContainerSpec": {"Image": "bb:1", format!("{noun}s"): [reference]},
+                },
             });
             let created = admin.post("/services/create", &spec).await;
             assert_eq!(created.status, 201, "{}", created.text);
