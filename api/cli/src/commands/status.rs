@@ -135,7 +135,8 @@ fn print(status: &NodeStatus) -> Result<(), Failure> {
         .add_all("Feature level", group.and_then(feature_level))
         .add("Version", &status.version);
     pairs.print()?;
-    let next = status.next.join("; ");
+    let steps = suggested_steps(status);
+    let next = steps.join("; ");
     for warning in &status.warning_details {
         // Don't repeat a fix that is among the next steps.
         let text = if next.contains(&warning.fix) {
@@ -149,7 +150,7 @@ fn print(status: &NodeStatus) -> Result<(), Failure> {
         output::line(format!("Problem: {}", shown(&finding.explanation)))?;
     }
     output::line("What to do next:")?;
-    suggested_steps(status)
+    steps
         .iter()
         .try_for_each(|step| output::line(format!("  {}", shown(step))))
 }

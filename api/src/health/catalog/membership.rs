@@ -203,8 +203,9 @@ pub(super) fn link(attempt: Attempt, obstacle: &Obstacle, is_manager: bool) -> V
         ],
         Obstacle::Untrusted if is_manager => steps![
             "start the other managers, because this node may only be able to reach an outdated one",
-            "if the cluster was restored or recovered, or its CA was compromised, run waxseal \
-             swarm leave --force on this node, and join it again",
+            // This manager may have the only current data, so the steps must not suggest leaving.
+            "if another manager has a leader but this one still can't rejoin, run waxseal doctor \
+             there to see how to replace this manager",
         ],
         Obstacle::Untrusted | Obstacle::UntrustedIssuer => steps![
             "save the output of waxseal swarm join-token -q worker from a manager that you trust, \

@@ -68,13 +68,14 @@ fn only_a_worker_is_told_to_rejoin_with_a_token() {
             steps.contains("node rejoin") && !steps.contains("clock"),
             "{steps}"
         );
+        let is_final = obstacle != Obstacle::Untrusted;
         let fix = fix(&Cause::Link {
             attempt: Attempt::Rejoin,
             obstacle,
             is_manager: true,
         });
         assert!(
-            fix.contains("leave --force") && !fix.contains("node rejoin"),
+            fix.contains("leave --force") == is_final && !fix.contains("node rejoin"),
             "{fix}"
         );
     }

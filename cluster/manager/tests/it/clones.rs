@@ -192,7 +192,7 @@ async fn a_copied_manager_gets_neither_membership_nor_votes_while_the_original_r
     let refused = copy.manager().raft.owned_elsewhere().unwrap();
     let at = group.sites[first].addr();
     assert!(
-        refused.contains(&at) && refused.contains("leave --force"),
+        refused.contains(&at) && refused.ends_with("may be a copy of it"),
         "{refused}"
     );
     let seen = || {

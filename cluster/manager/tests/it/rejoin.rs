@@ -361,7 +361,7 @@ async fn a_compromised_root_has_no_path_and_proves_nothing() {
     let held = world.root.trust().digest().as_bytes().to_vec();
     let closed = channel.root_path().path(PathRequest { held }).await;
     let closed = closed.unwrap_err();
-    assert!(closed.message().contains("docker swarm leave"), "{closed}");
+    assert!(closed.message().contains("there is no path"), "{closed}");
     let refused = absent.asks(&world, &manager).await.unwrap_err();
     assert_eq!(refused.code(), Code::PermissionDenied, "{refused}");
     assert!(refused.message().contains("compromised"), "{refused}");

@@ -118,7 +118,12 @@ fn is_announced(nodes: &[Node; 2], kind: &str, name: &str, end: OffsetDateTime) 
     let text =
         format!("Warning: the {kind} CA certificate \"CN={name}\" for nodes expires at {day}");
     for node in nodes {
-        prints(node, "status", &[&text, "waxseal ca rotate"])?;
+        prints(node, "status", &[&text])?;
+        prints(
+            node,
+            "status",
+            &["  replace the certificate with waxseal ca rotate"],
+        )?;
         prints(node, "status", &["Certificate:", &day])?;
         ensure!(metric(node, "node")? == end && metric(node, kind)? == end);
     }
@@ -166,10 +171,11 @@ fn a_root_is_announced_until_its_rotation_finishes() -> Result<()> {
         is_announced(&nodes, "root", "root", root.end)?;
         nodes[1].stop()?;
         nodes[0].cli.ok_line("ca rotate --detach")?;
+        prints(&nodes[0], "status", &["Warning:", "CN=root"])?;
         prints(
             &nodes[0],
             "status",
-            &["CN=root", "the rotation that is replacing it"],
+            &["wait for the rotation that is replacing it"],
         )?;
         nodes[1].up()?;
         for node in &nodes {
@@ -219,11 +225,8 @@ fn the_ca_for_users_is_announced_and_can_be_replaced_after_it_expires() -> Resul
         let day = end.date().to_string();
         skip_to(end - Duration::days(2))?;
         for command in ["status", "ca status"] {
-            prints(
-                &manager,
-                command,
-                &["Warning:", &day, "waxseal user rotate-ca"],
-            )?;
+            prints(&manager, command, &["Warning:", &day])?;
+            prints(&manager, command, &["waxseal user rotate-ca"])?;
         }
         context("shortened")?;
         prints(&manager, "user inspect ann", &[&day])?;

@@ -129,12 +129,9 @@ fn a_worker_that_missed_rotations_returns_unless_the_root_was_compromised() -> R
         worker.stop()?;
         let third = rotate(&manager, &["--compromised"])?;
         worker.up()?;
-        eventually("it is told to leave and join", SOON, || {
+        eventually("it is told to rejoin with a token", SOON, || {
             let warnings = warnings(&worker)?;
-            ensure!(
-                warnings.contains("docker swarm leave --force"),
-                "{warnings}"
-            );
+            ensure!(warnings.contains("waxseal node rejoin"), "{warnings}");
             Ok(())
         })?;
         ensure!(held()? == third, "it still trusts the compromised root");

@@ -49,7 +49,8 @@ fn a_node_reports_its_own_state() -> Result<()> {
             || {
                 let text = worker.cli.run(&["doctor"])?.out();
                 let text = Vec::from_iter(text.split_whitespace()).join(" ");
-                let advice = "connection refused; check that the manager is running and unlocked";
+                let advice = "connection refused Fix: make sure that a majority of the managers is \
+                              running and unlocked";
                 ensure!(
                     text.contains(advice) && !text.contains("join-token"),
                     "{text}"
@@ -194,7 +195,7 @@ fn a_follower_shows_the_problems_on_a_workers_host() -> Result<()> {
 
         worker.host.set_space(Space::Exhausted);
         follower.cli.ok_line("node renew --detach worker")?;
-        let found = doctor.finds(Code::RenewalFailed, Notice, WORKER, "disk has space")?;
+        let found = doctor.finds(Code::RenewalFailed, Notice, WORKER, "free up space")?;
         worker.host.set_space(Space::Free);
         found.says("No space left")?.clears()
     })

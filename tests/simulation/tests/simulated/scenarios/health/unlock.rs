@@ -120,7 +120,7 @@ fn peer_unlock_is_judged_by_what_would_happen_now() -> Result<()> {
         let few = doctor.finds(Code::PeerUnlockUnavailable, Warning, "cluster", step)?;
         let mut third = Node::start("m2")?;
         third.join(&first.manager_token()?, &first.remote())?;
-        few.says("add managers")?.clears()?;
+        few.says("fewer than three managers")?.clears()?;
         manual.clears()?;
         doctor.is_green()?;
         first.cli.ok_line("unlock --check")?;
@@ -176,7 +176,7 @@ fn another_manager_shows_a_key_file_that_stopped_working() -> Result<()> {
             // The very next check has the result.
             ensure!(doctor.lacks(Code::UnlockMethodFailing).is_err() == is_failing);
         }
-        let step = "repair the method";
+        let step = "run chmod 600";
         let failing = doctor.finds(Code::UnlockMethodFailing, Warning, "node m1", step)?;
         let step = "repair its key file";
         let stuck = doctor.finds(Code::ManagerWouldStayLocked, Warning, "node m1", step)?;

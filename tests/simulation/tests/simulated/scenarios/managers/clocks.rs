@@ -251,7 +251,7 @@ fn alone_or_two_a_manager_in_the_past_signs_nothing_and_says_so() -> Result<()> 
 fn is_told(text: &str) -> bool {
     let behind = ["1 h 59 min behind", "2 h 0 min behind"];
     text.contains("is not signing certificates")
-        && text.contains("correct the clock")
+        && text.contains("correct it if it is wrong")
         && behind.iter().any(|words| text.contains(words))
 }
 
