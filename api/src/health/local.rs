@@ -1,6 +1,6 @@
 //! Rules for the node that runs the checks. They need neither a quorum nor the cluster's state.
 
-use waxseal_api_types::{Warning, WarningCode as Code, findings::Finding};
+use waxseal_api_types::{Warning, WarningCode as Code, findings::Finding, managers::Quorum};
 use waxseal_cluster::{State, problem::Problem};
 
 use super::{Inputs, Reach, Refine, catalog, finding, next_steps, node_subject, subject};
@@ -170,7 +170,7 @@ fn state(inputs: &Inputs, cluster: Option<&State>) -> Option<Finding> {
 /// claim about the rest of the cluster.
 fn no_leader(inputs: &Inputs, group: &ManagerGroup, name: &str) -> String {
     let voters = group.members.iter().filter(|member| member.voter).count();
-    let majority = voters / 2 + 1;
+    let majority = Quorum::of(voters).needed;
     let what = if inputs.probes.is_none() || has_running_majority(inputs, &[]) {
         "can't find a leader"
     } else {

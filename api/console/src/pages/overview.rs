@@ -148,19 +148,20 @@ fn quorum(cx: &Context, cluster: &Cluster) -> Markup {
     let up = statuses
         .filter(|status| status.leader || status.reachability == Reachability::Reachable)
         .count();
-    let (tone, detail) = match up.saturating_sub(voters / 2 + 1) {
-        _ if let Some(tone) = tone_of(cx, WarningCode::QuorumAtRisk) => {
-            (tone, "Can't lose another manager".to_owned())
-        }
-        _ if let Some(tone) = tone_of(cx, WarningCode::ManagerLinkDown) => {
-            (tone, "An election may fail".to_owned())
-        }
-        0 => (Tone::Quiet, "No spare manager".to_owned()),
-        spare => (
-            Tone::Good,
-            format!("Can lose {}", counted(spare, "manager")),
-        ),
-    };
+    let (tone, detail) =
+        match up.saturating_sub(waxseal_api_types::managers::Quorum::of(voters).needed) {
+            _ if let Some(tone) = tone_of(cx, WarningCode::QuorumAtRisk) => {
+                (tone, "Can't lose another manager".to_owned())
+            }
+            _ if let Some(tone) = tone_of(cx, WarningCode::ManagerLinkDown) => {
+                (tone, "An election may fail".to_owned())
+            }
+            0 => (Tone::Quiet, "No spare manager".to_owned()),
+            spare => (
+                Tone::Good,
+                format!("Can lose {}", counted(spare, "manager")),
+            ),
+        };
     let value = html! { (up) small { " of " (counted(voters, "manager")) } };
     tile("Quorum", value, tone, &detail)
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use serde_json::Value;
-use waxseal_api_types::audit::AuditRecord;
+use waxseal_api_types::audit::{AuditRecord, misses_denials};
 use waxseal_client::{Client, segment};
 use waxseal_cluster::counted;
 
@@ -16,8 +16,6 @@ use crate::{
 
 /// Default number of records in a table. Scripts get all of them.
 const TABLE_RECORDS: usize = 50;
-/// Maximum number of removed nodes with one name whose joins are found. Their IDs go into a URL.
-const MAX_REMOVED_NODES: usize = 100;
 /// The kinds of objects that a record can be about, starting with the most specific.
 const OBJECTS: [&str; 8] = [
     "secret", "config", "service", "network", "user", "stack", "node", "request",
@@ -77,24 +75,22 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
     let since = PointInTime::from_flag("since", args.since.as_deref())?;
     let until = PointInTime::from_flag("until", args.until.as_deref())?;
     let mut query = query(&args, since, until);
-    let objects = [
-        &args.secret,
-        &args.config,
-        &args.service,
-        &args.network,
-        &args.node,
-    ];
-    if args.denied && objects.iter().any(|name| name.is_some()) {
+    let mut filters = query.split('&').filter_map(|pair| pair.split_once('='));
+    if args.denied && filters.any(|(filter, _)| misses_denials(filter)) {
         output::note(
             "warning: a denial names a request instead of an object, so these filters can miss \
              denials; use --denied without the object to see all of them",
         );
     }
     if let Some(name) = &args.node {
-        query += &format!(
-            "&node_ids={}",
-            segment(&removed_node_ids(client, name).await?)
-        );
+        let removed = client.removed_nodes(name).await?;
+        if removed.is_partial {
+            output::note(
+                "warning: many removed nodes had this name, so the records of the oldest ones may \
+                 be missing; search for those nodes by ID",
+            );
+        }
+        query += &format!("&node_ids={}", segment(&removed.ids));
     }
     let is_table = args.format == Format::Table && !args.quiet;
     let default_limit = if is_table { TABLE_RECORDS } else { usize::MAX };
@@ -129,28 +125,6 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
         (None, None) => {}
     }
     Ok(())
-}
-
-/// Returns the IDs of the latest removed nodes with this name, separated by commas.
-async fn removed_node_ids(client: &Client, name: &str) -> Result<String, Failure> {
-    let query = format!("&action=node.remove&node={}", segment(name));
-    let id = |record: AuditRecord| {
-        let is_named = record.details.get("node").is_some_and(|node| node == name);
-        record.details.get("node_id").filter(|_| is_named).map(text)
-    };
-    let found = Search::new(client, query, None)
-        .latest(usize::MAX, id)
-        .await?;
-    let mut ids: Vec<_> = found.into_iter().flatten().rev().collect();
-    if ids.len() > MAX_REMOVED_NODES {
-        output::note(format!(
-            "warning: {} removed nodes had this name, and records of all but the last \
-             {MAX_REMOVED_NODES} may be missing; search for those nodes by ID",
-            ids.len()
-        ));
-        ids.truncate(MAX_REMOVED_NODES);
-    }
-    Ok(ids.join(","))
 }
 
 fn query(args: &Args, since: Option<PointInTime>, until: Option<PointInTime>) -> String {

@@ -2,11 +2,10 @@
 
 use std::io::{self, IsTerminal};
 
-use waxseal_api_types::audit::{AuditRecord, AuditStatus};
+use waxseal_api_types::audit::AuditRecord;
 use waxseal_client::{Client, segment};
 use waxseal_cluster::counted;
 
-use super::ROUTE;
 use crate::{failure::Failure, output, point_in_time::PointInTime};
 
 /// Maximum number of records that the daemon returns per request.
@@ -82,12 +81,11 @@ pub(super) async fn warn_about_deleted_records(
     client: &Client,
     since: PointInTime,
 ) -> Result<(), Failure> {
-    let status: AuditStatus = client.get(ROUTE).await?;
-    if status.first > 0 && last_until(client, since).await?.is_none() {
+    if !client.audit_goes_back_to(&since.rfc3339()).await? {
         output::note(format!(
             "warning: the log doesn't go back to {}, because it no longer has its first {}",
             since.rfc3339(),
-            counted(status.first, "record")
+            counted(client.audit_status().await?.first, "record")
         ));
     }
     Ok(())
