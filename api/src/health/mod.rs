@@ -52,7 +52,7 @@ pub use self::{
     report::{encode_problem, reportable},
 };
 pub(crate) use self::{
-    catalog::{lockout_step, next_steps, status_message},
+    catalog::{encryption_finding, lockout_step, next_steps, status_message},
     cluster::describe_exposure,
     gather::check_due,
     local::{local_warnings, warning},

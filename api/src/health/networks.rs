@@ -6,11 +6,19 @@ use waxseal_api_types::{
 };
 use waxseal_cluster::{State, network_name, networks::Overlap};
 
-use super::{Refine, finding, subject};
+use super::{Refine, encryption_finding, finding, subject};
 
 pub(super) fn check(state: &State, findings: &mut Vec<Finding>) {
     let overlaps = state.overlaps(state.networks().map(|network| &**network));
     findings.extend(overlaps.iter().map(|it| overlap(state, it)));
+    for network in state.networks() {
+        let faults = state.encryption_faults(network);
+        findings.extend(
+            faults
+                .iter()
+                .map(|it| encryption_finding(state, network, it)),
+        );
+    }
 }
 
 fn overlap(state: &State, overlap: &Overlap<'_>) -> Finding {

@@ -146,7 +146,7 @@ fn plaintext_passwords(service: &Service) -> Option<Finding> {
 fn unencrypted(network: &Network) -> Option<Finding> {
     let driver = network.driver_state.as_ref()?;
     let is_plain = driver.name == "overlay"
-        && !driver.options.contains_key("encrypted")
+        && !network.requests_encryption()
         && !network.spec.as_ref()?.ingress;
     is_plain.then(|| {
         let name = network_name(network);

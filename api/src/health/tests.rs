@@ -1,6 +1,7 @@
 //! Tests the findings that are too expensive to produce with real processes, and who sees what.
 
 mod advice;
+mod encryption;
 mod volumes;
 mod watch;
 

@@ -103,6 +103,12 @@ pub enum WarningCode {
     /// An overlay network's subnet overlaps with a node's address, network, or route. This is only
     /// a notice if you chose a subnet inside a larger route.
     SubnetOverlap,
+    /// A network has the `encrypted` option, but a node's engine or the network's driver would send
+    /// cleartext. This is critical if a task already uses the network on such an engine, and only a
+    /// notice if those nodes are down or drained.
+    NetworkEncryptionUnsupported,
+    /// Some engine versions can't exchange a network's encrypted traffic with the other engines.
+    NetworkEncryptionIncompatible,
     /// This manager lacks audit records, and no other manager could supply them.
     AuditLogIncomplete,
     /// The audit log has reached its size limit, so new records are pushing out recent history.
@@ -374,6 +380,14 @@ mod tests {
         (WarningCode::AddressNotRequested, "address_not_requested"),
         (WarningCode::IngressNetworkFull, "ingress_network_full"),
         (WarningCode::SubnetOverlap, "subnet_overlap"),
+        (
+            WarningCode::NetworkEncryptionUnsupported,
+            "network_encryption_unsupported",
+        ),
+        (
+            WarningCode::NetworkEncryptionIncompatible,
+            "network_encryption_incompatible",
+        ),
         (WarningCode::AuditLogIncomplete, "audit_log_incomplete"),
         (WarningCode::AuditLogShort, "audit_log_short"),
         (WarningCode::DataLimitNear, "data_limit_near"),

@@ -8,6 +8,7 @@
 
 pub(crate) mod allocation;
 pub(crate) mod attachment;
+mod encryption;
 pub(crate) mod endpoint;
 mod keys;
 mod outgoing;
@@ -19,6 +20,7 @@ mod tests;
 
 pub use crate::objects::networks::NetworkTable;
 pub use crate::state::address_book::{SubnetUsage, allocated::network_vxlan_ids};
+pub use encryption::{EncryptionFault, Exposure};
 pub use keys::{KEYS_IN_USE, KeySet};
 pub use outgoing::attachments_of;
 pub use routes::Overlap;

@@ -19,7 +19,7 @@ const DEFAULT_ADDRESS_POOL: &str = "10.0.0.0/8";
 /// Prefix length of the subnets allocated from the pool (Docker Engine's default).
 const DEFAULT_SUBNET_SIZE: u32 = 24;
 /// VXLAN port (Docker Engine's default).
-const DEFAULT_DATA_PATH_PORT: u32 = 4789;
+pub(crate) const DEFAULT_DATA_PATH_PORT: u32 = 4789;
 
 /// The inputs for a new cluster object.
 #[derive(Debug)]

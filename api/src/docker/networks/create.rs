@@ -17,9 +17,10 @@ use waxseal_cluster::{
     },
 };
 
-use super::{encryption, has_networks, json::LABEL_PREDEFINED, predefined};
+use super::{has_networks, json::LABEL_PREDEFINED, predefined};
 use crate::{
     cluster::LocalNodeState,
+    health::encryption_finding,
     http::{
         error::{ApiError, Code, NOT_A_MANAGER},
         extract::{Caller, Granted, Json, parse_bool},
@@ -199,7 +200,7 @@ fn check_name_unused(state: &State, name: &str) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// Checks the network for conflicts with the cluster's existing networks.
+/// Checks the network against the cluster's existing networks and its engines.
 fn check_conflicts(state: &State, network: &Network) -> Result<(), ApiError> {
     if network.spec().ingress
         && !network.spec().attachable
@@ -210,7 +211,16 @@ fn check_conflicts(state: &State, network: &Network) -> Result<(), ApiError> {
             format!("ingress network ({}) is already present", current.id),
         ));
     }
-    Ok(state.check_network(network)?)
+    state.check_network(network)?;
+    // A warning wouldn't be enough, because the Docker CLI doesn't print this route's warnings.
+    let mut faults = state.encryption_faults(network).into_iter();
+    match faults.find(|fault| fault.would_send_cleartext()) {
+        Some(fault) => {
+            let found = encryption_finding(state, network, &fault);
+            Err(ApiError::bad_request(found.explanation).hint(found.fix))
+        }
+        None => Ok(()),
+    }
 }
 
 /// Rejects requests that are invalid in any cluster, with Docker Engine's order and messages.
@@ -416,6 +426,9 @@ fn cluster_warnings(state: &State, id: &str) -> Vec<String> {
             state.node_label(overlap.node)
         )
     }));
-    warnings.extend(encryption::warning(state, network));
+    warnings.extend(state.encryption_faults(network).iter().map(|fault| {
+        let found = encryption_finding(state, network, fault);
+        format!("{}; {}", found.explanation, found.fix)
+    }));
     warnings
 }

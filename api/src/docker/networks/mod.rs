@@ -4,7 +4,6 @@
 //! have no local networks, so lists show only cluster networks and the [`predefined`] ones.
 
 mod create;
-mod encryption;
 mod json;
 mod list;
 pub(crate) mod predefined;

@@ -9,6 +9,7 @@ macro_rules! steps {
 mod host;
 mod lockout;
 mod membership;
+mod networks;
 mod problems;
 mod steps;
 
@@ -19,6 +20,7 @@ use waxseal_api_types::{
 
 pub(crate) use self::{
     lockout::{lockout_step, status_message},
+    networks::{encryption_finding, encryption_upgrade},
     problems::{code, describe, steps as specific_steps},
     steps::{blocker, next_steps},
 };
@@ -351,6 +353,13 @@ pub(super) fn entry(code: Code) -> Entry {
         Code::SubnetOverlap => (Warning, Admin, "", "An overlay network hides a host's network",
             "create a network with a --subnet that your hosts don't use, move the services to it, \
              and remove the old network"),
+        Code::NetworkEncryptionUnsupported => (Warning, Admin, "node ls",
+            "A node can't encrypt a network",
+            "upgrade that node's Docker Engine to 24.0.3 or later"),
+        Code::NetworkEncryptionIncompatible => (Warning, Admin, "node ls",
+            "Some engines can't exchange encrypted traffic",
+            "upgrade the listed engines to a version with the fix: 25.0.15, 28.3.0, or 29.2.1 and \
+             later"),
         Code::AuditLogIncomplete => (Warning, Host, "manager ls", "A manager lacks audit records",
             "start the other managers, which may have the records"),
         Code::AuditLogShort => (Warning, Admin, "audit ls",
@@ -391,7 +400,8 @@ pub(super) fn entry(code: Code) -> Entry {
         Code::NodeReplaced => (Warning, Admin, "node ls", "A node was replaced",
             "remove the old record with waxseal node rm"),
         Code::ExternalCaFailing => (Warning, Admin, "ca status",
-            "The external CA is failing", "fix the external CA"),
+            "The external CA is failing",
+            "fix the cause of that error; the external CA's log may have more details"),
         Code::NodeCaExpiring => (Warning, Admin, "ca status",
             "A CA for nodes must be replaced", "replace the certificate with waxseal ca rotate"),
         Code::NodeCaRejected => (Critical, Admin, "ca status",
@@ -430,7 +440,7 @@ pub(super) fn entry(code: Code) -> Entry {
             "set up unattended unlock, or run waxseal identity update --lifetime 96h to cover a \
              weekend"),
         Code::SecretRefreshFailing => (Warning, Public, "secret ls", "Secrets can't be refreshed",
-            "restore the managers' access to the source, and then run waxseal secret refresh"),
+            "follow the fix for the finding's cause, and then run waxseal secret refresh"),
         Code::SourceProgramMissing => (Warning, Admin, "source ls",
             "A manager has no program for a source",
             "add the source to secret-commands in that manager's daemon.json, and reload its \

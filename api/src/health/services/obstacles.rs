@@ -9,7 +9,7 @@ use waxseal_cluster::{
     service_name, shell_word,
 };
 
-use crate::health::{Inputs, volumes};
+use crate::health::{Inputs, catalog::encryption_upgrade, volumes};
 
 const MAX_NAMED_VALUES: usize = 5;
 
@@ -109,6 +109,13 @@ pub(super) fn explain(
                     "upgrade Docker Engine on {label} to {since} or later, or remove {what} from \
                      the service"
                 ),
+            )
+        }
+        Obstacle::Cleartext(node) => {
+            let label = state.node_label(node);
+            (
+                format!("the Docker Engine on {label} is too old to encrypt the task's network"),
+                encryption_upgrade(&label),
             )
         }
         Obstacle::Unsupported => quoted("correct the cause of that error"),

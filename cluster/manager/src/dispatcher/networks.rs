@@ -24,6 +24,8 @@ use waxseal_wire::swarmkit::{EncryptionKey, SessionMessage};
 const MESH_PAUSE: Duration = Duration::from_secs(3);
 /// Delay before the message about a new routing mesh is repeated.
 const REPEAT_AFTER: Duration = Duration::from_secs(5);
+/// How often to check whether a node that can't encrypt the routing mesh can leave it.
+const CLEARTEXT_INTERVAL: Duration = Duration::from_secs(2);
 /// Label that makes the repeated message unique, since engines ignore identical messages. Only the
 /// node itself sees it.
 const REPEAT_LABEL: &str = "waxseal.message";
@@ -42,6 +44,9 @@ pub(super) struct NetworkUpdates {
     mesh_pause: Option<Instant>,
     repeat_at: Option<Instant>,
     repeats: u32,
+    /// Set while the node can't encrypt the routing mesh. Whether it stays in the mesh depends on
+    /// tasks, whose changes don't wake a session.
+    recheck_at: Option<Instant>,
 }
 
 /// Lamport time of the keys sent to a node but not yet confirmed by a heartbeat, or 0.
@@ -80,6 +85,12 @@ impl NetworkUpdates {
         if let Err(fault) = check_outgoing_networks(&attachments) {
             tracing::error!(node = %node.id, %fault, "not sending networks that the node would fail to process");
             attachments.clear();
+        }
+        let ingress = state.ingress_network();
+        let is_cleartext = ingress.is_some_and(|it| state.would_send_cleartext(it, node));
+        self.recheck_at = is_cleartext.then(|| Instant::now() + CLEARTEXT_INTERVAL);
+        if state.withholds_ingress(node) {
+            attachments.retain(|attachment| !attachment.network().spec().ingress);
         }
         self.pause_mesh(&mut attachments);
         let cluster = state.cluster();
@@ -147,7 +158,7 @@ impl NetworkUpdates {
 
     /// Returns when the next message is due if nothing changes before then.
     pub(super) fn wake_at(&self) -> Option<Instant> {
-        [self.mesh_pause, self.repeat_at]
+        [self.mesh_pause, self.repeat_at, self.recheck_at]
             .into_iter()
             .flatten()
             .min()
@@ -157,6 +168,7 @@ impl NetworkUpdates {
     pub(super) fn wake(&mut self) {
         let is_over = |at: &mut Instant| *at <= Instant::now();
         self.mesh_pause.take_if(is_over);
+        self.recheck_at.take_if(is_over);
         if self.repeat_at.take_if(is_over).is_some() {
             self.repeats += 1;
         }

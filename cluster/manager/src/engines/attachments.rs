@@ -60,6 +60,17 @@ impl resource_allocator_server::ResourceAllocator for ResourceAllocator {
                 network_name(&network)
             )));
         }
+        let is_cleartext = self.0.read(|state| {
+            let node = state.node(&identity.node_id);
+            node.is_some_and(|node| state.would_send_cleartext(&network, node))
+        });
+        if is_cleartext {
+            return Err(Status::failed_precondition(format!(
+                "this node's Docker Engine is too old to encrypt network {} on the cluster's data \
+                 path port",
+                network_name(&network)
+            )));
+        }
         asked.target.clone_from(&network.id);
         let task_id = random_id(getrandom::fill)
             .map_err(|_| Status::internal("failed to get random bytes"))?;

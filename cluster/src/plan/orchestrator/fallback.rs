@@ -11,7 +11,10 @@ use crate::{
     objects::{Service, Task, TaskState, tasks::is_waiting, update_config::Order},
     observed_state,
     plan::{
-        scheduler::engine_options::{required_option, spec_digest},
+        scheduler::{
+            engine_options::{required_option, spec_digest},
+            filter::EngineRequirements,
+        },
         task::active_since,
     },
 };
@@ -24,14 +27,18 @@ pub(super) fn previous_task<'a>(
     slot: &Slot<'a>,
     new: &Task,
 ) -> Option<&'a Task> {
-    required_option(view.state, new.spec()).filter(|_| is_waiting(new))?;
+    let must_encrypt = |task: &Task| EngineRequirements::from_task(task, view.state).must_encrypt;
+    let has_option = || required_option(view.state, new.spec()).is_some();
+    if !is_waiting(new) || !has_option() && !must_encrypt(new) {
+        return None;
+    }
     let has_reached_node = |task: &&Task| observed_state(task) >= TaskState::Assigned;
     let assigned = slot.tasks.iter().copied().filter(has_reached_node);
     let last = assigned.max_by_key(|task| active_since(task))?;
     // With the same digest, `new` can run on the same node, so it doesn't need a fallback.
-    let is_held =
-        spec_digest(last.spec()) != spec_digest(new.spec()) && lacks_engine(view, service, new);
-    is_held.then_some(last)
+    let needs_more = has_option() && spec_digest(last.spec()) != spec_digest(new.spec())
+        || must_encrypt(new) && !must_encrypt(last);
+    (needs_more && lacks_engine(view, service, new)).then_some(last)
 }
 
 /// Replaces `previous` with a task that has the same spec, if the restart policy allows it.

@@ -55,12 +55,9 @@ pub(super) fn plan(view: &View<'_>, service: &Service, draft: &mut Draft<'_>) {
         }
     }
     // An update skips a node that couldn't start the new task, as it skips a paused node.
-    let spec = service.spec().task.as_ref();
-    let engine = spec.map(|spec| filter::EngineRequirements::from_spec(spec, view.state));
+    let engine = filter::EngineRequirements::from_service(service, view.state);
     let is_skipped = |node: &Node| {
-        engine
-            .as_ref()
-            .is_some_and(|requirements| !requirements.are_met_by(node))
+        !engine.are_met_by(node)
             && (view.state.tasks_of_node(&node.id))
                 .any(|task| task.service_id == service.id && is_wanted(task))
             || keeps_global_task(view, service, node)

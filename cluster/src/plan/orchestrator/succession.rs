@@ -55,15 +55,15 @@ pub(super) fn save_home(
 /// predecessor then keeps running, regardless of the update order.
 pub(super) fn lacks_engine(view: &View<'_>, service: &Service, task: &Task) -> bool {
     let option = required_option(view.state, task.spec());
-    let Some(option) = option.filter(|_| observed_state(task) < TaskState::Assigned) else {
+    let engine = EngineRequirements::from_task(task, view.state);
+    if observed_state(task) >= TaskState::Assigned || option.is_none() && !engine.must_encrypt {
         return false;
-    };
+    }
     // An offline engine's version is unknown, but the update must keep waiting.
-    let engine = EngineRequirements::from_spec(task.spec(), view.state);
     let could_take = |node: &Node| {
         takes_new_tasks(node)
             && engine.are_met_by(node)
-            && (!option.is_ignored_by(node) || may_return(task, node))
+            && (option.is_none_or(|it| !it.is_ignored_by(node)) || may_return(task, node))
             && is_eligible(service, node)
     };
     match view.node(&task.node_id) {
@@ -75,7 +75,8 @@ pub(super) fn lacks_engine(view: &View<'_>, service: &Service, task: &Task) -> b
 /// Like [`lacks_engine`], for the task that a slot would get now.
 pub(super) fn next_lacks_engine(view: &View<'_>, service: &Service, slot: &Slot<'_>) -> bool {
     let is_possible = matches!(slot.place, Place::Slot(_))
-        && required_option(view.state, service.spec().task()).is_some();
+        && (required_option(view.state, service.spec().task()).is_some()
+            || EngineRequirements::from_service(service, view.state).must_encrypt);
     is_possible
         && build_task(service, None, &slot.place, String::new(), view.now).is_ok_and(|mut task| {
             inherit(view, service, slot, &mut task);

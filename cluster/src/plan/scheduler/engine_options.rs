@@ -6,6 +6,7 @@
 use prost::Message;
 use sha2::{Digest, Sha256};
 
+use super::filter::{EngineRequirements, Unfit};
 use crate::{
     State,
     objects::{
@@ -115,10 +116,16 @@ pub(in crate::plan) fn outdated_home<'a>(
     service: &Service,
     task: &Task,
 ) -> Option<&'a Node> {
-    let option = required_option(state, task.spec())?;
     let node = state.node(homes::node_with_mounted_data(task)?)?;
-    (option.is_ignored_by(node) && is_eligible(service, node) && !may_return(task, node))
-        .then_some(&**node)
+    (old_engine(state, task, node).is_some() && is_eligible(service, node)).then_some(&**node)
+}
+
+/// Returns the reason that a node's engine is too old for a task, if it is.
+pub(super) fn old_engine(state: &State, task: &Task, node: &Node) -> Option<Unfit> {
+    let encryption = EngineRequirements::from_task(task, state).unfit_for_encryption(node);
+    let is_ignored = required_option(state, task.spec()).is_some_and(|it| it.is_ignored_by(node));
+    (encryption.filter(|unfit| *unfit == Unfit::Cleartext))
+        .or((is_ignored && !may_return(task, node)).then_some(Unfit::OldEngine))
 }
 
 /// Returns a spec's digest, or an empty value if the spec has no required options. The digest

@@ -10,8 +10,8 @@ use super::{
 use crate::{
     counted,
     objects::{
-        ContainerSpec, Mount, NativePolicy, Network, Node, NodeRole, Platform, Task, TaskSpec,
-        config_reference, mount,
+        ContainerSpec, Mount, NativePolicy, Network, Node, NodeRole, Platform, PortConfig, Service,
+        Task, TaskSpec, config_reference, mount,
         nodes::{
             PLUGIN_ENGINE, PLUGIN_ENGINE_OFFLINE, PLUGIN_HOST, PLUGIN_IDENTITY, PLUGIN_ISOLATED,
             PLUGIN_LIMITS, PLUGIN_NO_OVERLAY, PLUGIN_ROOTLESS, PLUGIN_TYPE, PLUGIN_VARIABLES,
@@ -56,6 +56,10 @@ pub(super) enum Unfit {
     Constraint,
     /// The node's architecture or operating system doesn't match the image.
     Platform,
+    /// The node's Docker Engine wouldn't encrypt one of the task's networks.
+    Cleartext,
+    /// Only some engines would encrypt the task's networks, and the node's version is unknown.
+    UnknownEngine,
     /// The node's Docker Engine would ignore one of the task's mount or security options.
     OldEngine,
     HostPort,
@@ -72,6 +76,8 @@ impl Unfit {
             Unfit::MaxReplicas => return "max replicas per node limit exceed".to_owned(),
             Unfit::EngineOffline => "Docker Engine not connected",
             Unfit::NoOverlay => "Docker Engine needs a restart to use overlay networks",
+            Unfit::Cleartext => "Docker Engine too old to encrypt the network",
+            Unfit::UnknownEngine => "Docker Engine not known to encrypt the network",
             Unfit::Rootless => "daemon must run as root for this user or file owner",
             Unfit::NoNativeTasks => "native tasks (image host) not supported",
             Unfit::NativeUser => "native tasks not allowed for this user",
@@ -123,7 +129,7 @@ impl<'a> TaskRequirements<'a> {
         let asked = spec.networks.iter();
         let networks: Vec<_> = asked.filter_map(|of| state.network(&of.target)).collect();
         Some(TaskRequirements {
-            engine: EngineRequirements::from_spec(spec, state),
+            engine: EngineRequirements::from_task(task, state),
             option: required_option(state, spec),
             native_limit: state.native_limit(),
             nodes_in_former_networks: state.nodes_with_predecessors(&networks),
@@ -194,6 +200,9 @@ impl<'a> TaskRequirements<'a> {
         if !is_on_platform(self.spec, node) {
             return Some(Unfit::Platform);
         }
+        if let Some(unfit) = self.engine.unfit_for_encryption(node) {
+            return Some(unfit);
+        }
         if self.option.is_some_and(|it| it.is_ignored_by(node)) && !may_return(self.task, node) {
             return Some(Unfit::OldEngine);
         }
@@ -253,18 +262,38 @@ pub(crate) struct EngineRequirements {
     is_container: bool,
     /// The ingress network doesn't count, because an engine creates it only once.
     creates_overlays: bool,
+    /// True if only some engines can encrypt one of the task's networks.
+    pub(crate) must_encrypt: bool,
 }
 
 impl EngineRequirements {
-    pub(crate) fn from_spec(spec: &TaskSpec, state: &State) -> EngineRequirements {
+    pub(crate) fn from_task(task: &Task, state: &State) -> EngineRequirements {
+        EngineRequirements::new(task.spec(), &task.endpoint().ports, state)
+    }
+
+    pub(crate) fn from_service(service: &Service, state: &State) -> EngineRequirements {
+        EngineRequirements::new(service.spec().task(), &service.endpoint().ports, state)
+    }
+
+    fn new(spec: &TaskSpec, ports: &[PortConfig], state: &State) -> EngineRequirements {
         EngineRequirements {
             is_container: is_container(spec),
             creates_overlays: state.overlays(spec, &[]).next().is_some(),
+            must_encrypt: is_container(spec)
+                && (state.overlays(spec, ports)).any(|it| state.needs_recent_engine(it)),
         }
     }
 
     pub(crate) fn are_met_by(&self, node: &Node) -> bool {
-        self.unfit(node).is_none()
+        self.unfit(node).is_none() && self.unfit_for_encryption(node).is_none()
+    }
+
+    pub(super) fn unfit_for_encryption(&self, node: &Node) -> Option<Unfit> {
+        match self.must_encrypt.then(|| node.encrypts_other_ports())? {
+            Some(true) => None,
+            Some(false) => Some(Unfit::Cleartext),
+            None => Some(Unfit::UnknownEngine),
+        }
     }
 
     fn unfit(&self, node: &Node) -> Option<Unfit> {

@@ -147,8 +147,11 @@ pub fn unplaceable(state: &State, service: &Service, now: OffsetDateTime) -> Opt
         service.spec().mode,
         Some(Mode::Global(_) | Mode::GlobalJob(_))
     );
-    if !is_global && engine_options::outdated_home(state, service, &task).is_some() {
-        return Some(reasons(&BTreeMap::from([(Unfit::OldEngine, 1)]), &needs));
+    if !is_global
+        && let Some(home) = engine_options::outdated_home(state, service, &task)
+        && let Some(unfit) = engine_options::old_engine(state, &task, home)
+    {
+        return Some(reasons(&BTreeMap::from([(unfit, 1)]), &needs));
     }
     // Node load matters only for tasks with reservations or host ports.
     let claiming = &state.task_index.claiming;

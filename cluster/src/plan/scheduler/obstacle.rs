@@ -35,6 +35,8 @@ pub enum Obstacle<'a> {
     Unsupported,
     /// This node's Docker Engine would ignore this option.
     OldEngine(&'a Node, &'static EngineOption),
+    /// This node's Docker Engine wouldn't encrypt one of the task's networks.
+    Cleartext(&'a Node),
     /// The node has too little CPU, memory, or generic resources left.
     Resources,
     /// The node already has as many of the service's tasks as the service allows.
@@ -90,6 +92,7 @@ impl<'a> Obstacle<'a> {
             // Many clusters keep their managers drained on purpose.
             Obstacle::Drained(node) if node.manager_status.is_some() && last_run.is_none() => 2,
             Obstacle::OldEngine(..)
+            | Obstacle::Cleartext(_)
             | Obstacle::Resources
             | Obstacle::MaxReplicas
             | Obstacle::HostPort { .. } => 3,
@@ -201,6 +204,7 @@ fn obstacle_on<'a>(
         Some(Unfit::OldEngine) if let Some(option) = needs.option => {
             return Obstacle::OldEngine(node, option);
         }
+        Some(Unfit::Cleartext) => return Obstacle::Cleartext(node),
         Some(_) => return Obstacle::Unsupported,
     }
     // 2. Check the tasks that are going to stay on the node.

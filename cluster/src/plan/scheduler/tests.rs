@@ -1,5 +1,6 @@
 //! Tests task placement, and the reasons given when no node fits.
 
+mod encryption;
 mod generic;
 mod limitations;
 mod native_limit;
