@@ -329,6 +329,59 @@ pub struct SignerTrouble {
     pub since: ::core::option::Option<::prost_types::Timestamp>,
     #[prost(string, tag = "2")]
     pub error: ::prost::alloc::string::String,
+    /// Requires feature level 19.
+    #[prost(enumeration = "signer_trouble::Cause", tag = "495")]
+    pub cause: i32,
+}
+/// Nested message and enum types in `SignerTrouble`.
+pub mod signer_trouble {
+    #[derive(
+        Clone,
+        Copy,
+        Debug,
+        PartialEq,
+        Eq,
+        Hash,
+        PartialOrd,
+        Ord,
+        ::prost::Enumeration
+    )]
+    #[repr(i32)]
+    pub enum Cause {
+        Unclassified = 0,
+        NoUrls = 1,
+        Unreachable = 2,
+        /// The server's TLS certificate was rejected.
+        Untrusted = 3,
+        /// The response isn't a certificate or a rejection from cfssl.
+        UnexpectedResponse = 4,
+    }
+    impl Cause {
+        /// String value of the enum field names used in the ProtoBuf definition.
+        ///
+        /// The values are not transformed in any way and thus are considered stable
+        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+        pub fn as_str_name(&self) -> &'static str {
+            match self {
+                Self::Unclassified => "UNCLASSIFIED",
+                Self::NoUrls => "NO_URLS",
+                Self::Unreachable => "UNREACHABLE",
+                Self::Untrusted => "UNTRUSTED",
+                Self::UnexpectedResponse => "UNEXPECTED_RESPONSE",
+            }
+        }
+        /// Creates an enum from field names used in the ProtoBuf definition.
+        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+            match value {
+                "UNCLASSIFIED" => Some(Self::Unclassified),
+                "NO_URLS" => Some(Self::NoUrls),
+                "UNREACHABLE" => Some(Self::Unreachable),
+                "UNTRUSTED" => Some(Self::Untrusted),
+                "UNEXPECTED_RESPONSE" => Some(Self::UnexpectedResponse),
+                _ => None,
+            }
+        }
+    }
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Node {
@@ -4552,6 +4605,9 @@ pub struct CertificateOrder {
     /// Identifies the certificate that the order replaces, if any.
     #[prost(string, tag = "11")]
     pub replaces: ::prost::alloc::string::String,
+    /// The cause of `error`. Requires feature level 19.
+    #[prost(enumeration = "SourceCause", tag = "495")]
+    pub cause: i32,
 }
 /// Nested message and enum types in `CertificateOrder`.
 pub mod certificate_order {
@@ -4744,6 +4800,9 @@ pub struct RefreshReport {
     /// When the value is due to change, according to the last successful refresh.
     #[prost(message, optional, tag = "10")]
     pub changes_at: ::core::option::Option<::prost_types::Timestamp>,
+    /// The cause of `error`.
+    #[prost(enumeration = "SourceCause", tag = "495")]
+    pub cause: i32,
 }
 /// Nested message and enum types in `RefreshReport`.
 pub mod refresh_report {
@@ -4792,6 +4851,236 @@ pub mod refresh_report {
                 "OVERRIDDEN" => Some(Self::Overridden),
                 _ => None,
             }
+        }
+    }
+}
+/// Why a source didn't supply a value. Each cause has one fix. Numbers are stored, so never reuse one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum SourceCause {
+    /// Also what a 0.5.0 leader sends.
+    Unclassified = 0,
+    Unreachable = 1,
+    UntrustedCertificate = 2,
+    WrongServerName = 3,
+    ExpiredCertificate = 4,
+    UnsupportedSignature = 5,
+    HandshakeFailed = 6,
+    NeedsTls = 7,
+    /// The response doesn't follow the store's protocol, as with a proxy's error page.
+    UnexpectedResponse = 8,
+    /// The store or the CA reported an error of an unknown kind.
+    UnknownRefusal = 9,
+    Sealed = 10,
+    NoActiveServer = 11,
+    UnlistedRedirect = 12,
+    CatchingUp = 13,
+    RateLimited = 14,
+    OlderValue = 15,
+    NamespaceIgnored = 16,
+    NoLoginKey = 17,
+    UnknownRole = 18,
+    UntrustedLoginKey = 19,
+    WrongAudience = 20,
+    WrongIssuer = 21,
+    WrongClaims = 22,
+    WrongAppRole = 23,
+    AddressNotAllowed = 24,
+    ClockSkew = 25,
+    /// Vault rejected the login, and didn't give a known reason.
+    LoginDenied = 26,
+    NoToken = 27,
+    TokenRejected = 28,
+    /// Vault gives the same response for a missing mount and for a token without access to it.
+    MountDenied = 29,
+    WrongMount = 30,
+    PathDenied = 31,
+    InvalidReference = 32,
+    MissingPath = 33,
+    Deleted = 34,
+    Destroyed = 35,
+    Leased = 36,
+    MissingDatabaseRole = 37,
+    DatabaseRoleNotAllowed = 38,
+    MissingField = 39,
+    AmbiguousField = 40,
+    NotAString = 41,
+    EmptyValue = 42,
+    TooLarge = 43,
+    /// Another secret with the same reference can't be refreshed.
+    HeldBack = 44,
+    MissingProgram = 45,
+    ProgramNeedsRoot = 46,
+    ProgramNotStarted = 47,
+    ProgramTimedOut = 48,
+    ProgramFailed = 49,
+    WrongDirectory = 50,
+    BindingRequired = 51,
+    BindingRejected = 52,
+    InvalidBindingKey = 53,
+    InvalidContact = 54,
+    AccountRejected = 55,
+    NameRejected = 56,
+    NameNotResolved = 57,
+    CaaForbids = 58,
+    ChallengeUnsupported = 59,
+    HttpChallengeFailed = 60,
+    DnsChallengeFailed = 61,
+    /// A rate limit delays the order.
+    OrderDelayed = 62,
+    WeeklyLimit = 63,
+    /// The CA suggests an early renewal, but a rate limit delays it.
+    EarlyRenewal = 64,
+    /// Nothing is wrong with the source, and the next attempt may work.
+    Interrupted = 65,
+}
+impl SourceCause {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unclassified => "SOURCE_CAUSE_UNCLASSIFIED",
+            Self::Unreachable => "SOURCE_CAUSE_UNREACHABLE",
+            Self::UntrustedCertificate => "SOURCE_CAUSE_UNTRUSTED_CERTIFICATE",
+            Self::WrongServerName => "SOURCE_CAUSE_WRONG_SERVER_NAME",
+            Self::ExpiredCertificate => "SOURCE_CAUSE_EXPIRED_CERTIFICATE",
+            Self::UnsupportedSignature => "SOURCE_CAUSE_UNSUPPORTED_SIGNATURE",
+            Self::HandshakeFailed => "SOURCE_CAUSE_HANDSHAKE_FAILED",
+            Self::NeedsTls => "SOURCE_CAUSE_NEEDS_TLS",
+            Self::UnexpectedResponse => "SOURCE_CAUSE_UNEXPECTED_RESPONSE",
+            Self::UnknownRefusal => "SOURCE_CAUSE_UNKNOWN_REFUSAL",
+            Self::Sealed => "SOURCE_CAUSE_SEALED",
+            Self::NoActiveServer => "SOURCE_CAUSE_NO_ACTIVE_SERVER",
+            Self::UnlistedRedirect => "SOURCE_CAUSE_UNLISTED_REDIRECT",
+            Self::CatchingUp => "SOURCE_CAUSE_CATCHING_UP",
+            Self::RateLimited => "SOURCE_CAUSE_RATE_LIMITED",
+            Self::OlderValue => "SOURCE_CAUSE_OLDER_VALUE",
+            Self::NamespaceIgnored => "SOURCE_CAUSE_NAMESPACE_IGNORED",
+            Self::NoLoginKey => "SOURCE_CAUSE_NO_LOGIN_KEY",
+            Self::UnknownRole => "SOURCE_CAUSE_UNKNOWN_ROLE",
+            Self::UntrustedLoginKey => "SOURCE_CAUSE_UNTRUSTED_LOGIN_KEY",
+            Self::WrongAudience => "SOURCE_CAUSE_WRONG_AUDIENCE",
+            Self::WrongIssuer => "SOURCE_CAUSE_WRONG_ISSUER",
+            Self::WrongClaims => "SOURCE_CAUSE_WRONG_CLAIMS",
+            Self::WrongAppRole => "SOURCE_CAUSE_WRONG_APP_ROLE",
+            Self::AddressNotAllowed => "SOURCE_CAUSE_ADDRESS_NOT_ALLOWED",
+            Self::ClockSkew => "SOURCE_CAUSE_CLOCK_SKEW",
+            Self::LoginDenied => "SOURCE_CAUSE_LOGIN_DENIED",
+            Self::NoToken => "SOURCE_CAUSE_NO_TOKEN",
+            Self::TokenRejected => "SOURCE_CAUSE_TOKEN_REJECTED",
+            Self::MountDenied => "SOURCE_CAUSE_MOUNT_DENIED",
+            Self::WrongMount => "SOURCE_CAUSE_WRONG_MOUNT",
+            Self::PathDenied => "SOURCE_CAUSE_PATH_DENIED",
+            Self::InvalidReference => "SOURCE_CAUSE_INVALID_REFERENCE",
+            Self::MissingPath => "SOURCE_CAUSE_MISSING_PATH",
+            Self::Deleted => "SOURCE_CAUSE_DELETED",
+            Self::Destroyed => "SOURCE_CAUSE_DESTROYED",
+            Self::Leased => "SOURCE_CAUSE_LEASED",
+            Self::MissingDatabaseRole => "SOURCE_CAUSE_MISSING_DATABASE_ROLE",
+            Self::DatabaseRoleNotAllowed => "SOURCE_CAUSE_DATABASE_ROLE_NOT_ALLOWED",
+            Self::MissingField => "SOURCE_CAUSE_MISSING_FIELD",
+            Self::AmbiguousField => "SOURCE_CAUSE_AMBIGUOUS_FIELD",
+            Self::NotAString => "SOURCE_CAUSE_NOT_A_STRING",
+            Self::EmptyValue => "SOURCE_CAUSE_EMPTY_VALUE",
+            Self::TooLarge => "SOURCE_CAUSE_TOO_LARGE",
+            Self::HeldBack => "SOURCE_CAUSE_HELD_BACK",
+            Self::MissingProgram => "SOURCE_CAUSE_MISSING_PROGRAM",
+            Self::ProgramNeedsRoot => "SOURCE_CAUSE_PROGRAM_NEEDS_ROOT",
+            Self::ProgramNotStarted => "SOURCE_CAUSE_PROGRAM_NOT_STARTED",
+            Self::ProgramTimedOut => "SOURCE_CAUSE_PROGRAM_TIMED_OUT",
+            Self::ProgramFailed => "SOURCE_CAUSE_PROGRAM_FAILED",
+            Self::WrongDirectory => "SOURCE_CAUSE_WRONG_DIRECTORY",
+            Self::BindingRequired => "SOURCE_CAUSE_BINDING_REQUIRED",
+            Self::BindingRejected => "SOURCE_CAUSE_BINDING_REJECTED",
+            Self::InvalidBindingKey => "SOURCE_CAUSE_INVALID_BINDING_KEY",
+            Self::InvalidContact => "SOURCE_CAUSE_INVALID_CONTACT",
+            Self::AccountRejected => "SOURCE_CAUSE_ACCOUNT_REJECTED",
+            Self::NameRejected => "SOURCE_CAUSE_NAME_REJECTED",
+            Self::NameNotResolved => "SOURCE_CAUSE_NAME_NOT_RESOLVED",
+            Self::CaaForbids => "SOURCE_CAUSE_CAA_FORBIDS",
+            Self::ChallengeUnsupported => "SOURCE_CAUSE_CHALLENGE_UNSUPPORTED",
+            Self::HttpChallengeFailed => "SOURCE_CAUSE_HTTP_CHALLENGE_FAILED",
+            Self::DnsChallengeFailed => "SOURCE_CAUSE_DNS_CHALLENGE_FAILED",
+            Self::OrderDelayed => "SOURCE_CAUSE_ORDER_DELAYED",
+            Self::WeeklyLimit => "SOURCE_CAUSE_WEEKLY_LIMIT",
+            Self::EarlyRenewal => "SOURCE_CAUSE_EARLY_RENEWAL",
+            Self::Interrupted => "SOURCE_CAUSE_INTERRUPTED",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "SOURCE_CAUSE_UNCLASSIFIED" => Some(Self::Unclassified),
+            "SOURCE_CAUSE_UNREACHABLE" => Some(Self::Unreachable),
+            "SOURCE_CAUSE_UNTRUSTED_CERTIFICATE" => Some(Self::UntrustedCertificate),
+            "SOURCE_CAUSE_WRONG_SERVER_NAME" => Some(Self::WrongServerName),
+            "SOURCE_CAUSE_EXPIRED_CERTIFICATE" => Some(Self::ExpiredCertificate),
+            "SOURCE_CAUSE_UNSUPPORTED_SIGNATURE" => Some(Self::UnsupportedSignature),
+            "SOURCE_CAUSE_HANDSHAKE_FAILED" => Some(Self::HandshakeFailed),
+            "SOURCE_CAUSE_NEEDS_TLS" => Some(Self::NeedsTls),
+            "SOURCE_CAUSE_UNEXPECTED_RESPONSE" => Some(Self::UnexpectedResponse),
+            "SOURCE_CAUSE_UNKNOWN_REFUSAL" => Some(Self::UnknownRefusal),
+            "SOURCE_CAUSE_SEALED" => Some(Self::Sealed),
+            "SOURCE_CAUSE_NO_ACTIVE_SERVER" => Some(Self::NoActiveServer),
+            "SOURCE_CAUSE_UNLISTED_REDIRECT" => Some(Self::UnlistedRedirect),
+            "SOURCE_CAUSE_CATCHING_UP" => Some(Self::CatchingUp),
+            "SOURCE_CAUSE_RATE_LIMITED" => Some(Self::RateLimited),
+            "SOURCE_CAUSE_OLDER_VALUE" => Some(Self::OlderValue),
+            "SOURCE_CAUSE_NAMESPACE_IGNORED" => Some(Self::NamespaceIgnored),
+            "SOURCE_CAUSE_NO_LOGIN_KEY" => Some(Self::NoLoginKey),
+            "SOURCE_CAUSE_UNKNOWN_ROLE" => Some(Self::UnknownRole),
+            "SOURCE_CAUSE_UNTRUSTED_LOGIN_KEY" => Some(Self::UntrustedLoginKey),
+            "SOURCE_CAUSE_WRONG_AUDIENCE" => Some(Self::WrongAudience),
+            "SOURCE_CAUSE_WRONG_ISSUER" => Some(Self::WrongIssuer),
+            "SOURCE_CAUSE_WRONG_CLAIMS" => Some(Self::WrongClaims),
+            "SOURCE_CAUSE_WRONG_APP_ROLE" => Some(Self::WrongAppRole),
+            "SOURCE_CAUSE_ADDRESS_NOT_ALLOWED" => Some(Self::AddressNotAllowed),
+            "SOURCE_CAUSE_CLOCK_SKEW" => Some(Self::ClockSkew),
+            "SOURCE_CAUSE_LOGIN_DENIED" => Some(Self::LoginDenied),
+            "SOURCE_CAUSE_NO_TOKEN" => Some(Self::NoToken),
+            "SOURCE_CAUSE_TOKEN_REJECTED" => Some(Self::TokenRejected),
+            "SOURCE_CAUSE_MOUNT_DENIED" => Some(Self::MountDenied),
+            "SOURCE_CAUSE_WRONG_MOUNT" => Some(Self::WrongMount),
+            "SOURCE_CAUSE_PATH_DENIED" => Some(Self::PathDenied),
+            "SOURCE_CAUSE_INVALID_REFERENCE" => Some(Self::InvalidReference),
+            "SOURCE_CAUSE_MISSING_PATH" => Some(Self::MissingPath),
+            "SOURCE_CAUSE_DELETED" => Some(Self::Deleted),
+            "SOURCE_CAUSE_DESTROYED" => Some(Self::Destroyed),
+            "SOURCE_CAUSE_LEASED" => Some(Self::Leased),
+            "SOURCE_CAUSE_MISSING_DATABASE_ROLE" => Some(Self::MissingDatabaseRole),
+            "SOURCE_CAUSE_DATABASE_ROLE_NOT_ALLOWED" => {
+                Some(Self::DatabaseRoleNotAllowed)
+            }
+            "SOURCE_CAUSE_MISSING_FIELD" => Some(Self::MissingField),
+            "SOURCE_CAUSE_AMBIGUOUS_FIELD" => Some(Self::AmbiguousField),
+            "SOURCE_CAUSE_NOT_A_STRING" => Some(Self::NotAString),
+            "SOURCE_CAUSE_EMPTY_VALUE" => Some(Self::EmptyValue),
+            "SOURCE_CAUSE_TOO_LARGE" => Some(Self::TooLarge),
+            "SOURCE_CAUSE_HELD_BACK" => Some(Self::HeldBack),
+            "SOURCE_CAUSE_MISSING_PROGRAM" => Some(Self::MissingProgram),
+            "SOURCE_CAUSE_PROGRAM_NEEDS_ROOT" => Some(Self::ProgramNeedsRoot),
+            "SOURCE_CAUSE_PROGRAM_NOT_STARTED" => Some(Self::ProgramNotStarted),
+            "SOURCE_CAUSE_PROGRAM_TIMED_OUT" => Some(Self::ProgramTimedOut),
+            "SOURCE_CAUSE_PROGRAM_FAILED" => Some(Self::ProgramFailed),
+            "SOURCE_CAUSE_WRONG_DIRECTORY" => Some(Self::WrongDirectory),
+            "SOURCE_CAUSE_BINDING_REQUIRED" => Some(Self::BindingRequired),
+            "SOURCE_CAUSE_BINDING_REJECTED" => Some(Self::BindingRejected),
+            "SOURCE_CAUSE_INVALID_BINDING_KEY" => Some(Self::InvalidBindingKey),
+            "SOURCE_CAUSE_INVALID_CONTACT" => Some(Self::InvalidContact),
+            "SOURCE_CAUSE_ACCOUNT_REJECTED" => Some(Self::AccountRejected),
+            "SOURCE_CAUSE_NAME_REJECTED" => Some(Self::NameRejected),
+            "SOURCE_CAUSE_NAME_NOT_RESOLVED" => Some(Self::NameNotResolved),
+            "SOURCE_CAUSE_CAA_FORBIDS" => Some(Self::CaaForbids),
+            "SOURCE_CAUSE_CHALLENGE_UNSUPPORTED" => Some(Self::ChallengeUnsupported),
+            "SOURCE_CAUSE_HTTP_CHALLENGE_FAILED" => Some(Self::HttpChallengeFailed),
+            "SOURCE_CAUSE_DNS_CHALLENGE_FAILED" => Some(Self::DnsChallengeFailed),
+            "SOURCE_CAUSE_ORDER_DELAYED" => Some(Self::OrderDelayed),
+            "SOURCE_CAUSE_WEEKLY_LIMIT" => Some(Self::WeeklyLimit),
+            "SOURCE_CAUSE_EARLY_RENEWAL" => Some(Self::EarlyRenewal),
+            "SOURCE_CAUSE_INTERRUPTED" => Some(Self::Interrupted),
+            _ => None,
         }
     }
 }

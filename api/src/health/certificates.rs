@@ -14,7 +14,9 @@ use waxseal_secrets::Kind;
 use super::{
     Inputs, Refine,
     expirations::{LONG_NOTICE, expiring},
-    finding, subject,
+    finding,
+    sources::refresh_fix,
+    subject,
     urgency::WORK_TIME,
 };
 
@@ -62,11 +64,10 @@ fn pending(inputs: &Inputs, state: &State, secret: &Secret) -> Option<Finding> {
         };
         let text =
             format!("secret {name} is waiting for a certificate from the CA, and has only {data}");
-        let fix = format!(
-            "make sure that the CA can validate the names, and run waxseal secret refresh --wait \
-             {}",
-            shell_word(name)
-        );
+        let arguments = format!("--wait {}", shell_word(name));
+        let fix = failure_fix(inputs, secret, &arguments).unwrap_or_else(|| {
+            format!("wait for the order with waxseal secret refresh {arguments}")
+        });
         finding(Code::CertificatePending, text)
             .fix(fix)
             .inspect(&["secret", "inspect", name])
@@ -77,6 +78,14 @@ fn pending(inputs: &Inputs, state: &State, secret: &Secret) -> Option<Finding> {
     };
     let found = inputs.unless_overdue(Some(since), WORK_TIME, found);
     Some(found.about(subject("secret", object.id, name)))
+}
+
+/// Returns the fix for a secret's last order, if that order failed.
+fn failure_fix(inputs: &Inputs, secret: &Secret, arguments: &str) -> Option<String> {
+    let report = inputs.reports.as_ref()?.refreshes.get(&secret.id)?;
+    let source = secret.origin.as_ref()?.driver_name();
+    (report.is_failing() && inputs.scope().owns(secret_name(secret)))
+        .then(|| refresh_fix(source, report, arguments))
 }
 
 /// Reports the worst of the versions that are in use.
@@ -127,10 +136,10 @@ fn expiration(inputs: &Inputs, state: &State, object: PayloadId<'_>) -> Option<F
         let found = expiring(inputs, code, &what, lifetime.not_after, notice)?;
         let word = shell_word(name);
         let fix = if version == current && issued.is_some() {
-            format!(
-                "fix any error that waxseal secret ls shows, and run waxseal secret refresh \
-                 --force --wait {word}"
-            )
+            let arguments = format!("--force --wait {word}");
+            secret
+                .and_then(|secret| failure_fix(inputs, secret, &arguments))
+                .unwrap_or_else(|| format!("run waxseal secret refresh {arguments}"))
         } else if version == current && secret.is_some_and(|secret| secret.origin.is_some()) {
             format!("renew the certificate in its store, and run waxseal secret refresh {word}")
         } else if version == current {

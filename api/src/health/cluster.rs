@@ -42,7 +42,7 @@ pub(super) fn check(inputs: &Inputs, state: &State, findings: &mut Vec<Finding>)
     findings.extend(cluster.signer_trouble.as_ref().map(|trouble| {
         let (since, error) = (timestamp_text(trouble.since.as_ref()).0, &trouble.error);
         let text = format!("no certificates have been signed since {since}: {error}");
-        let found = finding(Code::ExternalCaFailing, text);
+        let found = finding(Code::ExternalCaFailing, text).fix(super::signer_fix(trouble.cause()));
         // A certificate that is about to expire has its own finding.
         let mut joins = (state.nodes()).filter(|it| is_uncertified(it) && !is_rejected_join(it));
         if joins.any(|node| inputs.is_within(node.meta().created_at, WORK_TIME)) {

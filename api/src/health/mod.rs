@@ -46,18 +46,21 @@ use waxseal_cluster::{
     trust::unlock_key::name_or_id,
 };
 
-pub use self::{
-    catalog::{finding, fix, repair, with_fix},
-    gather::{Reach, Request, check},
-    report::{encode_problem, reportable},
-};
 pub(crate) use self::{
-    catalog::{encryption_finding, lockout_step, next_steps, status_message},
+    catalog::{
+        SourceSettings, encryption_finding, lockout_step, next_steps, signer_fix, source_fix,
+        status_message,
+    },
     cluster::describe_exposure,
     gather::check_due,
     local::{local_warnings, warning},
     report::check_promotion,
     urgency::retry_severity,
+};
+pub use self::{
+    catalog::{finding, fix, repair, with_fix},
+    gather::{Reach, Request, check},
+    report::{encode_problem, reportable},
 };
 use crate::{
     cluster::{LocalNode, ManagerGroup},

@@ -11,14 +11,15 @@ use waxseal_cluster::{
 };
 
 use super::{
-    Inputs, Refine, finding, subject, time,
+    Inputs, Refine, SourceSettings, finding, source_fix, subject, time,
     urgency::{WORK_TIME, retry_severity},
 };
 use crate::waxseal::sources::mismatch;
 
 const MAX_NAMED_SECRETS: usize = 5;
 
-/// Administrators get one finding for each source. Other roles get one for each of their secrets.
+/// Administrators get one finding for each source and cause. Other roles get one for each of their
+/// secrets.
 pub(super) fn check(inputs: &Inputs, state: &State, findings: &mut Vec<Finding>) {
     let Some(reports) = inputs.reports.as_ref().map(|it| &it.refreshes) else {
         return;
@@ -45,15 +46,26 @@ pub(super) fn check(inputs: &Inputs, state: &State, findings: &mut Vec<Finding>)
             }
             None => Some(format!("secret {name} can't be refreshed: {error}")),
         };
-        let failing =
-            text.map(|text| finding(Code::SecretRefreshFailing, text).severity(severity()));
+        let failing = text.map(|text| {
+            let fix = match origin.generated() {
+                Some(_) => {
+                    "fix the cause of that error; the leader retries automatically".to_owned()
+                }
+                None => refresh_fix(origin.driver_name(), report, &shell_word(name)),
+            };
+            finding(Code::SecretRefreshFailing, text)
+                .severity(severity())
+                .fix(fix)
+        });
         let mismatched =
             mismatch(secret, report).map(|reason| finding(Code::SecretFieldsMismatched, reason));
         let found = failing.into_iter().chain(mismatched);
         findings.extend(found.map(|finding| finding.about(subject("secret", &secret.id, name))));
     }
-    by_source.sort_by_key(|(source, severity, name, _)| (*source, *severity, *name));
-    for failures in by_source.chunk_by(|one, other| one.0 == other.0) {
+    by_source.sort_by_key(|(source, severity, name, it)| (*source, it.cause, *severity, *name));
+    for failures in
+        by_source.chunk_by(|one, other| (one.0, one.3.cause) == (other.0, other.3.cause))
+    {
         let (source, severity, name, report) = failures[0];
         let names = Vec::from_iter(failures.iter().map(|(_, _, name, _)| *name));
         let success = match report.succeeded_at.as_ref().and_then(date_time) {
@@ -66,16 +78,20 @@ pub(super) fn check(inputs: &Inputs, state: &State, findings: &mut Vec<Finding>)
             abridged(&names, MAX_NAMED_SECRETS),
             report.error
         );
-        let fix = format!(
-            "fix the cause of that error; the leader retries automatically, or you can run \
-             waxseal secret refresh --source {}",
-            shell_word(source)
-        );
+        let fix = refresh_fix(source, report, &format!("--source {}", shell_word(source)));
         let found = finding(Code::SecretRefreshFailing, text).severity(severity);
         findings.push(found.fix(fix).about(subject("source", "", source)));
     }
     let sources = state.sources().filter(|_| inputs.is_admin());
     findings.extend(sources.filter_map(|source| missing_program(state, source)));
+}
+
+/// Returns the fix for a failed refresh. `arguments` select the secrets to refresh afterward.
+pub(super) fn refresh_fix(source: &str, report: &RefreshReport, arguments: &str) -> String {
+    format!(
+        "{}; the leader retries automatically, or you can run waxseal secret refresh {arguments}",
+        source_fix(report.cause(), SourceSettings::Stored(source))
+    )
 }
 
 /// Rates a failed refresh by what happens if the retries keep failing.

@@ -2,6 +2,7 @@
 
 mod advice;
 mod encryption;
+mod stores;
 mod volumes;
 mod watch;
 

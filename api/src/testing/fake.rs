@@ -722,6 +722,7 @@ impl Store for FakeCluster {
     async fn fetch_secret(&self, fetch: &Fetch) -> Result<Fetched, ClusterError> {
         Ok(match fetch.reference.rsplit('/').next() {
             Some("broken") => Err(waxseal_sources::FetchError {
+                cause: waxseal_sources::Cause::ProgramFailed,
                 message: "the program failed".into(),
                 detail: "its standard error".into(),
                 is_unavailable: false,

@@ -174,7 +174,11 @@ fn summary(
     });
     let trouble = cluster.signer_trouble.as_ref().map(|trouble| SignerError {
         since: timestamp_text(trouble.since.as_ref()),
-        error: trouble.error.clone(),
+        error: format!(
+            "{}; {}",
+            trouble.error,
+            crate::health::signer_fix(trouble.cause())
+        ),
     });
     let roots = CaValidity::all_from_pem(CaKind::Root, &root.ca_cert);
     RootStatus {
@@ -489,6 +493,7 @@ mod tests {
             .await
             .unwrap();
         let trouble = waxseal_cluster::objects::SignerTrouble {
+            cause: waxseal_cluster::objects::signer_trouble::Cause::Unreachable.into(),
             since: Some(timestamp(cluster.now())),
             error: "no response within 5 s".to_owned(),
         };
@@ -499,7 +504,8 @@ mod tests {
         cluster.propose(Actor::default(), op).await.unwrap();
         let status: Value = client.get("/waxseal/v1/ca").await.json();
         assert_eq!(status["signer"], "external CA");
-        assert_eq!(status["signer_trouble"]["error"], "no response within 5 s");
+        let error = status["signer_trouble"]["error"].as_str().unwrap();
+        assert!(error.starts_with("no response within 5 s; make sure that the external CA is"));
         assert!(status["signer_trouble"]["since"].is_string());
     }
 

@@ -1,5 +1,7 @@
 //! Errors, and the escaping of outside text that they include.
 
+pub use waxseal_cluster::objects::SourceCause as Cause;
+
 /// Maximum number of bytes to show from a reference, a field name, or a setting.
 const MAX_QUOTED_BYTES: usize = 128;
 
@@ -7,8 +9,10 @@ const MAX_QUOTED_BYTES: usize = 128;
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{message}")]
 pub struct FetchError {
-    /// What failed and how to fix it. It's safe to show to a deployer, because it never contains
-    /// text from a store or from a program. It may quote a CA's reason for rejecting an order.
+    /// The kind of failure, which determines the fix.
+    pub cause: Cause,
+    /// What failed, without advice. It's safe to show to a deployer, because it never contains text
+    /// from a store or from a program. It may quote a CA's reason for rejecting an order.
     pub message: String,
     /// A program's standard error, or the problem at each of a source's addresses. It can be empty.
     /// Show it only to administrators, and never log it.
@@ -19,18 +23,21 @@ pub struct FetchError {
 }
 
 impl FetchError {
-    pub(crate) fn new(message: impl Into<String>) -> FetchError {
+    /// Returns an error for a problem with one reference or login.
+    pub fn new(cause: Cause, message: impl Into<String>) -> FetchError {
         FetchError {
+            cause,
             message: message.into(),
             detail: String::new(),
             is_unavailable: false,
         }
     }
 
-    pub(crate) fn unavailable(message: impl Into<String>) -> FetchError {
+    /// Returns an error for a store that can't serve any request now.
+    pub fn unavailable(cause: Cause, message: impl Into<String>) -> FetchError {
         FetchError {
             is_unavailable: true,
-            ..FetchError::new(message)
+            ..FetchError::new(cause, message)
         }
     }
 

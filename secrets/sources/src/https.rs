@@ -15,13 +15,10 @@ use rustls::{
 };
 use waxseal_key_exchange::{ServerVerifier, describe_unsupported};
 
-use crate::error::{FetchError, SettingsError};
+use crate::error::{Cause, FetchError, SettingsError};
 
 /// Maximum size of the CA certificates, which are stored in the cluster's state.
 const MAX_CA_BYTES: usize = 64 << 10;
-
-pub(crate) const CHECK_SERVER: &str =
-    "check the server, and check its address in the source's settings";
 
 /// Prepares a client that doesn't follow redirects. It trusts the certificates in `own`, or the
 /// host's CAs if there are none.
@@ -67,7 +64,10 @@ pub(crate) async fn client(
 }
 
 pub(crate) fn setup_error(error: &dyn Error) -> FetchError {
-    FetchError::unavailable(format!("failed to set up TLS for the source: {error}"))
+    FetchError::unavailable(
+        Cause::Unclassified,
+        format!("failed to set up TLS for the source: {error}"),
+    )
 }
 
 /// Parses a source's CA certificates. The text is empty if the source trusts the host's CAs.
@@ -98,53 +98,62 @@ pub(crate) fn parse_roots(pem: &str) -> Result<Vec<CertificateDer<'static>>, Set
     Ok(roots)
 }
 
-/// Explains a failed connection without repeating any text from the server.
-pub(crate) fn describe(error: &reqwest::Error) -> String {
+/// Classifies a failed connection without repeating any text from the server.
+pub(crate) fn describe(error: &reqwest::Error) -> (Cause, String) {
     if error.is_timeout() {
-        return format!("it did not respond in time; {CHECK_SERVER}");
+        return (Cause::Unreachable, "it did not respond in time".to_owned());
     }
     let mut next: Option<&(dyn Error + 'static)> = Some(error);
-    while let Some(cause) = next {
-        if let Some(tls) = cause.downcast_ref() {
-            return describe_tls(tls).to_owned();
+    while let Some(source) = next {
+        if let Some(tls) = source.downcast_ref() {
+            let (cause, problem) = describe_tls(tls);
+            return (cause, problem.to_owned());
         }
-        next = match cause.downcast_ref::<io::Error>() {
+        next = match source.downcast_ref::<io::Error>() {
             Some(io) if io.raw_os_error().is_some() => {
-                return format!("{}; {CHECK_SERVER}", io.kind());
+                return (Cause::Unreachable, io.kind().to_string());
             }
             // `io::Error::source` skips the error that it wraps.
             Some(io) => io.get_ref().map(|inner| inner as &(dyn Error + 'static)),
-            None => cause.source(),
+            None => source.source(),
         };
     }
     if error.is_connect() {
-        format!("its name could not be resolved, or it closed the connection; {CHECK_SERVER}")
+        let problem = "its name could not be resolved, or it closed the connection";
+        (Cause::Unreachable, problem.to_owned())
     } else {
-        format!("its response is incomplete or is not HTTP; {CHECK_SERVER}")
+        let problem = "its response is incomplete or is not HTTP";
+        (Cause::UnexpectedResponse, problem.to_owned())
     }
 }
 
-fn describe_tls(error: &rustls::Error) -> &'static str {
+fn describe_tls(error: &rustls::Error) -> (Cause, &'static str) {
     use CertificateError::{
-        ExpiredContext, NotValidForNameContext, NotValidYetContext, UnknownIssuer,
+        Expired, ExpiredContext, NotValidForNameContext, NotValidYetContext, UnknownIssuer,
+    };
+    let rustls::Error::InvalidCertificate(error) = error else {
+        return (Cause::HandshakeFailed, "the TLS handshake failed");
     };
     match error {
-        rustls::Error::InvalidCertificate(UnknownIssuer) => {
-            "its certificate is signed by an unknown CA; set the source's CA with --ca-cert"
-        }
-        rustls::Error::InvalidCertificate(NotValidForNameContext { .. }) => {
-            "its certificate is for another name; use an address that the certificate lists"
-        }
-        rustls::Error::InvalidCertificate(
-            CertificateError::Expired | ExpiredContext { .. } | NotValidYetContext { .. },
-        ) => "its certificate has expired or isn't valid yet; renew it, or correct the clock",
-        rustls::Error::InvalidCertificate(why) if let Some(text) = describe_unsupported(why) => {
-            text
-        }
-        rustls::Error::InvalidCertificate(_) => {
-            "its certificate can't be verified; set --ca-cert to the CA that signed it, or to the \
-             certificate itself if it is self-signed"
-        }
-        _ => "the TLS handshake failed; make sure that it uses TLS without client certificates",
+        UnknownIssuer => (
+            Cause::UntrustedCertificate,
+            "its certificate is signed by an unknown CA",
+        ),
+        NotValidForNameContext { .. } => (
+            Cause::WrongServerName,
+            "its certificate is for another name",
+        ),
+        Expired | ExpiredContext { .. } | NotValidYetContext { .. } => (
+            Cause::ExpiredCertificate,
+            "its certificate has expired or isn't valid yet",
+        ),
+        _ if describe_unsupported(error).is_some() => (
+            Cause::UnsupportedSignature,
+            "its certificate chain uses an unsupported signature algorithm",
+        ),
+        _ => (
+            Cause::UntrustedCertificate,
+            "its certificate can't be verified",
+        ),
     }
 }

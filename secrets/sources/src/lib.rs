@@ -14,7 +14,7 @@ mod vault;
 
 use std::time::Duration;
 
-pub use error::{FetchError, SettingsError};
+pub use error::{Cause, FetchError, SettingsError};
 pub use exec::{
     ProgramRequest, Programs,
     command_line::{CommandLine, CommandLineError},

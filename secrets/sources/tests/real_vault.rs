@@ -48,7 +48,10 @@ async fn real_vault_works_with_both_engines_and_both_logins() {
 }
 
 async fn check_reads(server: &Server, current: &Vault) {
-    fails(server.read(current, "blog/db").await, "denied access");
+    fails(
+        server.read(current, "blog/db").await,
+        "denied access to path 'secret/data/blog/db'",
+    );
     fails(
         server.read(current, "shop/%2e%2e/blog/db").await,
         "doesn't exist",
@@ -73,7 +76,10 @@ async fn check_settings(server: &Server) {
         settings.namespace = "team".into()
     })
     .await;
-    rejects("mount exists", |settings| settings.mount = "missing".into()).await;
+    rejects("denied access to mount", |settings| {
+        settings.mount = "missing".into()
+    })
+    .await;
     rejects("path inside", |settings| {
         settings.mount = "secret/data".into()
     })
@@ -82,7 +88,7 @@ async fn check_settings(server: &Server) {
         settings.mount = "auth/token".into()
     })
     .await;
-    rejects("isn't enabled", |settings| {
+    rejects("login with status 403", |settings| {
         settings.auth_mount = "missing".into()
     })
     .await;

@@ -12,6 +12,7 @@ mod membership;
 mod networks;
 mod problems;
 mod steps;
+mod stores;
 
 use waxseal_api_types::{
     WarningCode as Code,
@@ -23,6 +24,7 @@ pub(crate) use self::{
     networks::{encryption_finding, encryption_upgrade},
     problems::{code, describe, steps as specific_steps},
     steps::{blocker, next_steps},
+    stores::{SourceSettings, signer_fix, source_fix},
 };
 pub use self::{
     membership::repair,

@@ -11,7 +11,11 @@ use waxseal_sources::{
     acme::{Account, Binding},
 };
 
-use crate::http::{error::ApiError, state::ApiState};
+use super::origins::store_error;
+use crate::{
+    health::SourceSettings,
+    http::{error::ApiError, state::ApiState},
+};
 
 /// RFC 9773 recommends asking for renewal information at this interval.
 pub(super) const DEFAULT_REFRESH_SECS: u64 = 6 * 3600;
@@ -139,8 +143,11 @@ fn stored(account: Result<Account, FetchError>) -> Result<AcmeAccount, ApiError>
             key: key.to_vec(),
             thumbprint,
         }),
-        Err(error) if error.is_unavailable => Err(ApiError::unavailable(error.message)),
-        Err(error) => Err(ApiError::bad_request(error.message)),
+        Err(error) => Err(store_error(
+            &error,
+            error.to_string(),
+            SourceSettings::Requested,
+        )),
     }
 }
 

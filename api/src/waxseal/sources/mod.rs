@@ -350,7 +350,7 @@ fn describe(state: &ClusterState, source: &SecretSource, health: &SourceHealth) 
         status: json::RefreshStatus {
             last_success: health.succeeded_at.map(|at| timestamp_text(Some(&at))),
             overridden: false,
-            ..origins::status(health.last_failure.as_ref(), true)
+            ..origins::status(&source.name, health.last_failure.as_ref(), true)
         },
     }
 }

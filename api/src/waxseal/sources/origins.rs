@@ -16,16 +16,19 @@ use waxseal_cluster::{
     Lookup, State as ClusterState,
     access::Grant,
     objects::{
-        Actor, PurgeSecret, RefreshReport, Role, Secret, command::Op, refresh_report::Outcome,
+        Actor, PurgeSecret, RefreshReport, Role, Secret, SourceCause, command::Op,
+        refresh_report::Outcome,
     },
     secret_name, shell_word,
     sources::{RefreshOptions, Reports},
 };
 use waxseal_secrets::Kind;
+use waxseal_sources::FetchError;
 
 use crate::{
     access::limits,
     cluster::ClusterError,
+    health::{SourceSettings, source_fix},
     http::{
         error::{ApiError, Problem, found, found_visible},
         extract::{Caller, Granted, Json},
@@ -79,16 +82,48 @@ pub(super) async fn reports(api: &ApiState) -> Result<Reports, ApiError> {
         .collect())
 }
 
-pub(super) fn status(report: Option<&RefreshReport>, is_admin: bool) -> RefreshStatus {
+pub(super) fn status(
+    source: &str,
+    report: Option<&RefreshReport>,
+    is_admin: bool,
+) -> RefreshStatus {
     let Some(report) = report else {
         return RefreshStatus::default();
     };
     RefreshStatus {
         last_success: report.succeeded_at.map(|at| timestamp_text(Some(&at))),
         last_error_at: report.failed_at.map(|at| timestamp_text(Some(&at))),
-        last_error: error_text(&report.error, &report.detail, is_admin),
+        last_error: last_error(source, report, is_admin),
         failing: report.is_failing(),
         overridden: report.outcome() == Outcome::Overridden,
+    }
+}
+
+/// Returns a report's error, followed by its fix unless the problem has ended.
+fn last_error(source: &str, report: &RefreshReport, is_admin: bool) -> String {
+    let error = error_text(&report.error, &report.detail, is_admin);
+    // A 0.5.0 leader sends no cause, and its message already has a fix.
+    if !report.is_failing() || report.cause() == SourceCause::Unclassified {
+        return error;
+    }
+    let fix = source_fix(report.cause(), SourceSettings::Stored(source));
+    format!("{error}; {fix}")
+}
+
+/// Returns the response to a request that a store or a CA has failed.
+pub(super) fn store_error(
+    error: &FetchError,
+    message: String,
+    settings: SourceSettings<'_>,
+) -> ApiError {
+    let response = if error.is_unavailable {
+        ApiError::unavailable(message)
+    } else {
+        ApiError::bad_request(message)
+    };
+    match error.cause {
+        SourceCause::Unclassified => response,
+        cause => response.hint(source_fix(cause, settings)),
     }
 }
 
@@ -123,7 +158,11 @@ fn origins(state: &ClusterState, grant: &Grant, reports: &Reports) -> Origins {
             reference: sourced.reference,
             field: sourced.field,
             next_rotation: state.next_rotation(secret).map(seconds_text),
-            status: status(reports.get(&secret.id), grant.role == Role::Admin),
+            status: status(
+                origin.driver_name(),
+                reports.get(&secret.id),
+                grant.role == Role::Admin,
+            ),
         }
     });
     let retained = state
@@ -271,8 +310,8 @@ fn outcome(
         Outcome::Overridden => (SyncOutcome::Overridden, String::new()),
         Outcome::Failed => {
             let is_admin = grant.role == Role::Admin;
-            let error = error_text(&report.error, &report.detail, is_admin);
-            (SyncOutcome::Failed, error)
+            let source = secret.origin.as_ref().map_or("", |it| it.driver_name());
+            (SyncOutcome::Failed, last_error(source, report, is_admin))
         }
         Outcome::Unfinished if is_ordering => {
             (SyncOutcome::Failed, "the order is still running".to_owned())

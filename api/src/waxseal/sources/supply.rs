@@ -17,9 +17,10 @@ use waxseal_cluster::{
 };
 use waxseal_secrets::Kind;
 
-use super::origins::{error_text, refresh_groups};
+use super::origins::{error_text, refresh_groups, store_error};
 use crate::{
     cluster::dry_run,
+    health::SourceSettings,
     http::{error::ApiError, state::ApiState},
 };
 
@@ -214,9 +215,9 @@ async fn fetch_value(
         fetch.source.name,
         error_text(&error.message, &error.detail, grant.role == Role::Admin)
     );
-    Err(if error.is_unavailable {
-        ApiError::unavailable(message)
-    } else {
-        ApiError::bad_request(message)
-    })
+    Err(store_error(
+        &error,
+        message,
+        SourceSettings::Stored(&fetch.source.name),
+    ))
 }

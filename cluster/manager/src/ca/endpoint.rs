@@ -10,7 +10,10 @@ use rustls::{CertificateError, ClientConfig, Error as TlsError, pki_types::Serve
 use tokio::{io::AsyncReadExt, net::TcpStream, time::Instant};
 use tokio_rustls::{TlsConnector, client::TlsStream};
 use waxseal_ca::{cfssl::MAX_RESPONSE_BYTES, tls::describe_unsupported};
-use waxseal_cluster::{SignerProbe, objects::ExternalCa};
+use waxseal_cluster::{
+    SignerProbe,
+    objects::{ExternalCa, signer_trouble::Cause},
+};
 use waxseal_net::{connect_tcp, http1};
 use waxseal_wire::peer_text;
 use zeroize::Zeroizing;
@@ -151,16 +154,25 @@ pub(super) async fn post(
     body: Bytes,
 ) -> Result<(u16, Bytes), ExternalError> {
     let deadline = Instant::now() + REQUEST_TIMEOUT;
-    let failed = |problem: String| ExternalError::Transport {
+    let classified = |cause, problem: String| ExternalError::Transport {
+        cause,
         url: peer_text(&ExternalCa::masked_url(url)),
         problem: peer_text(&problem),
     };
+    let failed = |problem| classified(Cause::Unclassified, problem);
     let responded = tokio::time::timeout_at(deadline, async {
         let endpoint = Endpoint::parse(url).map_err(failed)?;
         let request = endpoint.request(body);
         let request = request.map_err(|error| failed(error.to_string()))?;
         let stream = endpoint.connect(tls).await;
-        let stream = stream.map_err(|error| failed(error.to_string()))?;
+        let stream = stream.map_err(|error| {
+            let cause = match error.get_ref().and_then(|error| error.downcast_ref()) {
+                Some(TlsError::InvalidCertificate(_)) => Cause::Untrusted,
+                Some(_) => Cause::Unclassified,
+                None => Cause::Unreachable,
+            };
+            classified(cause, error.to_string())
+        })?;
         let response = http1::send_once(stream, request).await;
         let response = response.map_err(|error| failed(error.to_string()))?;
         let status = response.status().as_u16();
@@ -170,7 +182,9 @@ pub(super) async fn post(
         })?;
         Ok((status, body))
     });
-    responded.await.map_err(|_| failed(timeout_message()))?
+    responded
+        .await
+        .map_err(|_| classified(Cause::Unreachable, timeout_message()))?
 }
 
 fn timeout_message() -> String {

@@ -12,7 +12,10 @@ use waxseal_ca::{
     cfssl::{node_request, read_response},
     signer_tls,
 };
-use waxseal_cluster::{SignerProbe, objects::ExternalCa};
+use waxseal_cluster::{
+    SignerProbe,
+    objects::{ExternalCa, signer_trouble::Cause},
+};
 
 use super::endpoint::{post, probe};
 use crate::error::ExternalConfigError;
@@ -23,16 +26,15 @@ use crate::error::ExternalConfigError;
 #[non_exhaustive]
 pub enum ExternalError {
     /// No external CA is configured for the signing root.
-    #[error(
-        "no external CA URLs; use `docker swarm update --external-ca` to add a CA that holds the \
-         root's key"
-    )]
+    #[error("no external CA URLs")]
     NoUrls,
     /// No address responded in time.
     #[error("unable to perform certificate signing request: {url}: {problem}")]
     Transport {
         /// The CA's URL.
         url: String,
+        /// The kind of failure.
+        cause: Cause,
         /// The underlying error.
         problem: String,
     },
@@ -70,6 +72,18 @@ impl ExternalError {
             ExternalError::Certificate(_)
             | ExternalError::Request
             | ExternalError::MoreThanAKey => true,
+        }
+    }
+
+    /// Classifies an error that is worth retrying.
+    pub(super) fn cause(&self) -> Cause {
+        match self {
+            ExternalError::NoUrls => Cause::NoUrls,
+            ExternalError::Transport { cause, .. } => *cause,
+            ExternalError::Body { .. } | ExternalError::Protocol(_) => Cause::UnexpectedResponse,
+            ExternalError::Certificate(_)
+            | ExternalError::Request
+            | ExternalError::MoreThanAKey => Cause::Unclassified,
         }
     }
 

@@ -9,8 +9,8 @@ use tokio::{
 };
 use waxseal_ca::{Csr, IssuedCertificate, NodeProfile};
 use waxseal_cluster::{
-    Backoff,
-    objects::{NoteSigner, SignerTrouble, command::Op},
+    Backoff, RELEASE_0_6_LEVEL, State,
+    objects::{NoteSigner, SignerTrouble, command::Op, signer_trouble::Cause},
     timestamp,
 };
 
@@ -114,7 +114,7 @@ impl Health {
                         "the external CA is not signing certificates; nodes will keep their \
                          current certificates"
                     );
-                    record_ca_health(core, Some(text)).await;
+                    record_ca_health(core, Some((error.cause(), text))).await;
                 }
                 Err(NotSigned::Later)
             }
@@ -235,8 +235,15 @@ fn has_recorded_failure(core: &Core) -> bool {
 }
 
 /// Records the CA's health in the cluster state so that every manager can show it.
-async fn record_ca_health(core: &Core, error: Option<String>) {
-    let trouble = error.map(|error| SignerTrouble {
+async fn record_ca_health(core: &Core, error: Option<(Cause, String)>) {
+    let stores_cause = core.read(State::feature_level) >= RELEASE_0_6_LEVEL;
+    let trouble = error.map(|(cause, error)| SignerTrouble {
+        cause: if stores_cause {
+            cause
+        } else {
+            Cause::Unclassified
+        }
+        .into(),
         since: Some(timestamp(core.clock.now())),
         error,
     });
@@ -255,6 +262,7 @@ mod tests {
     fn silent() -> ExternalError {
         ExternalError::Transport {
             url: "https://ca.example".to_owned(),
+            cause: Cause::Unreachable,
             problem: "no answer".to_owned(),
         }
     }

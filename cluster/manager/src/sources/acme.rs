@@ -12,22 +12,24 @@ use tokio::{
 };
 use waxseal_ca::skew::time_text;
 use waxseal_cluster::{
-    Refusal, State, current_version,
+    RELEASE_0_6_LEVEL, Refusal, State, current_version,
     objects::{
         AcmeCertificate, AcmeSource, CertificateOrder, ChangeVersions, Secret,
         certificate_order::Stage, refresh_report::Outcome,
     },
-    sources::{CertificateRequest, Fetch, OrderDelay, OrderPurpose, Renewal, StoredValue},
+    sources::{
+        CertificateRequest, Fetch, OrderDelay, OrderLimit, OrderPurpose, Renewal, StoredValue,
+    },
 };
 use waxseal_sources::{
-    FetchError, Programs,
+    Cause, FetchError, Programs,
     acme::{Account, Acme, DnsProgram, OrderError},
 };
 
 use super::{
     job::{Job, Results, Settled, prepare},
     schedule::Ending,
-    stores::{MAX_READS, error},
+    stores::{MAX_READS, error, interrupted},
 };
 use crate::{context::Core, error::ProposeError};
 
@@ -191,6 +193,9 @@ impl Certificates {
         let result = self.run(job, &wanted, &mut order).await;
         if let Err(failure) = &result {
             order.error.clone_from(&failure.error.message);
+            if self.core.read(State::feature_level) >= RELEASE_0_6_LEVEL {
+                order.set_cause(failure.error.cause);
+            }
             // If the CA reported a name that isn't in the order, any name may have failed.
             let name = &failure.failed_name;
             order.failed_name =
@@ -307,7 +312,7 @@ impl Certificates {
             let Some(source) = fetch.and_then(|fetch| fetch.source.acme.clone()) else {
                 let denial = denied.into_iter().find_map(|(_, result)| result.err());
                 return Err(denial.unwrap_or_else(|| {
-                    error("the secret was removed or changed during the order")
+                    interrupted("the secret was removed or changed during the order")
                 }));
             };
             let issued = secrets
@@ -407,7 +412,7 @@ fn outcome(state: &State, before: &Secret) -> Settled {
     let secret = state.secret(&before.id);
     let issued = secret.and_then(|secret| Some((secret, state.issued_certificate(secret)?)));
     let (secret, issued) =
-        issued.ok_or_else(|| error("the secret was removed or changed during the order"))?;
+        issued.ok_or_else(|| interrupted("the secret was removed or changed during the order"))?;
     let version = current_version(secret.history.as_deref());
     let outcome = if issued.version != version {
         Outcome::Overridden
@@ -429,13 +434,19 @@ fn delay_error(delay: OrderDelay, last: Option<&FetchError>) -> FetchError {
     let until = OffsetDateTime::from_unix_timestamp(until)
         .map(time_text)
         .unwrap_or_default();
-    let detail = last
-        .filter(|_| failure.is_some())
-        .map(|last| last.detail.clone());
-    let failure = failure.map(|failure| failure + "; ").unwrap_or_default();
+    let last = last.filter(|_| failure.is_some());
+    let cause = match (limit, &failure) {
+        (OrderLimit::Certificates, _) => Cause::WeeklyLimit,
+        (OrderLimit::Suggestions, _) => Cause::EarlyRenewal,
+        // Below feature level 19, an order doesn't store its cause.
+        (_, Some((Cause::Unclassified, _))) => last.map_or(Cause::Unclassified, |last| last.cause),
+        (_, Some((cause, _))) => *cause,
+        (_, None) => Cause::OrderDelayed,
+    };
+    let failure = failure.map(|(_, text)| text + "; ").unwrap_or_default();
     FetchError {
-        detail: detail.unwrap_or_default(),
-        ..error(&format!("{failure}{limit} {until}"))
+        detail: last.map(|last| last.detail.clone()).unwrap_or_default(),
+        ..FetchError::new(cause, format!("{failure}{limit} {until}"))
     }
 }
 

@@ -9,9 +9,9 @@ use waxseal_cluster::{
     secret_name,
     sources::{Comparison, Fetch, Group},
 };
-use waxseal_sources::FetchError;
+use waxseal_sources::{Cause, FetchError};
 
-use super::stores::{OLDER_VALUE, Value, error};
+use super::stores::{Value, error, older_value};
 use crate::{context::Core, error::ProposeError};
 
 /// How long a scheduled refresh waits for a safe rollout to try the previous value.
@@ -123,7 +123,7 @@ pub(super) fn compare(
                     .zip(known)
                     .is_some_and(|(new, known)| new.precedes(known))
             {
-                return Err(error(OLDER_VALUE));
+                return Err(older_value());
             }
             let outcome = match state.compare_value(&secret.id, &value.data) {
                 Comparison::Unchanged if !is_forced => Some(Outcome::Unchanged),
@@ -165,9 +165,10 @@ pub(super) fn compare(
         // The other secret may belong to another stack, and only administrators see the detail.
         let held = FetchError {
             detail: format!("the other secret is {}", secret_name(other)),
-            ..error(
+            ..FetchError::new(
+                Cause::HeldBack,
                 "its new value is held back, because another secret has the same reference and \
-                 can't be refreshed; fix that secret, or remove it from its services",
+                 can't be refreshed",
             )
         };
         op.changes

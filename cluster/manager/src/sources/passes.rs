@@ -3,7 +3,7 @@
 use tokio::time::{Duration, Instant};
 use waxseal_sources::FetchError;
 
-use super::stores::{Value, Values, error};
+use super::stores::{Value, Values, interrupted};
 
 /// A change during a pass can make that pass differ from both the previous pass and the next. Five
 /// passes distinguish a few changes from a value that is new on every read.
@@ -56,9 +56,7 @@ pub(super) async fn read_until_stable<F: Future<Output = Result<Vec<Value>, Fetc
             ..Values::new(last, None)
         })
     } else {
-        Err(error(
-            "the fields kept changing while they were read; try again",
-        ))
+        Err(interrupted("the fields kept changing while they were read"))
     }
 }
 

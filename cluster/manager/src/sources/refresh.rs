@@ -28,7 +28,7 @@ use super::{
     clock::ClockGuard,
     job::{Job, Results, Settled, compare, prepare},
     schedule::{Ending, Schedule, Settings},
-    stores::{MAX_READS, Stores, Values, error},
+    stores::{MAX_READS, Stores, Values, error, interrupted},
 };
 use crate::{
     context::{Core, component},
@@ -243,7 +243,7 @@ impl Refresher {
             }
         }
         let results = results.unwrap_or_else(|| {
-            let busy = error("the secret kept changing while its value was read; try again");
+            let busy = interrupted("the secret kept changing while its value was read");
             let ids = job.ids.iter();
             ids.map(|id| (id.clone(), Err(busy.clone()))).collect()
         });
@@ -261,7 +261,7 @@ impl Refresher {
     async fn attempt(&self, job: &Job, ending: &mut Ending) -> Option<Results> {
         // 1. A leader that was cut off may not know that a grant was removed, so it must not read.
         if self.core.leader_client.linearize().await.is_err() {
-            let lost = error("the leader has lost contact with the other managers");
+            let lost = interrupted("the leader has lost contact with the other managers");
             let ids = job.ids.iter();
             return Some(ids.map(|id| (id.clone(), Err(lost.clone()))).collect());
         }
@@ -374,6 +374,7 @@ impl Refresher {
                 report.unavailable_since = None;
             }
             Err(FetchError {
+                cause,
                 message,
                 detail,
                 is_unavailable,
@@ -384,6 +385,7 @@ impl Refresher {
                     tracing::warn!(%secret, %driver, error = %message, "failed to refresh a secret; it keeps its value");
                 }
                 report.set_outcome(Outcome::Failed);
+                report.set_cause(cause);
                 (report.failed_at, report.error, report.detail) = (now, message, detail);
             }
         }

@@ -13,7 +13,9 @@ use waxseal_cluster::{
     objects::{SecretSource, StoreRevision, VaultSource},
     sources::{Comparison, Fetch, StoredValue},
 };
-use waxseal_sources::{FetchError, Fields, Login, ProgramRequest, Programs, Vault, VaultSettings};
+use waxseal_sources::{
+    Cause, FetchError, Fields, Login, ProgramRequest, Programs, Vault, VaultSettings,
+};
 use zeroize::Zeroizing;
 
 use super::passes::read_until_stable;
@@ -30,10 +32,6 @@ const COMPARISON_TIMEOUT: Duration = Duration::from_secs(3);
 const COMPARISON_PAUSE: Duration = Duration::from_secs(30);
 /// How often to look for clients whose source was changed or removed.
 const CLIENT_CHECK_INTERVAL: Duration = Duration::from_secs(10);
-
-pub(super) const OLDER_VALUE: &str = "Vault returned an older value than the cluster has already \
-    read, so its server may be behind; if you restored Vault from a snapshot, run `waxseal secret \
-    refresh --accept-older NAME`";
 
 pub(super) type Value = Result<StoredValue, FetchError>;
 
@@ -105,10 +103,8 @@ impl Stores {
             return Ok(file.map_err(|cause| error(&cause.to_string()))?.into());
         }
         let Ok(read) = timeout(FIRST_FETCH_TIMEOUT, self.fetch(core, fetch, true)).await else {
-            return Err(FetchError {
-                is_unavailable: true,
-                ..error("timed out waiting for other reads from this source; try again")
-            });
+            let message = "timed out waiting for other reads from this source";
+            return Err(FetchError::unavailable(Cause::Interrupted, message));
         };
         let value = read?.values.pop();
         value.unwrap_or_else(|| Err(error("no field was requested")))
@@ -174,7 +170,7 @@ impl Stores {
             }
         }
         if is_older(&newest) && !fetch.accepts_older {
-            return Err(error(OLDER_VALUE));
+            return Err(older_value());
         }
         let values = fetch.members.iter().map(|member| {
             Ok(StoredValue {
@@ -290,12 +286,19 @@ pub fn check_vault_source(vault: &VaultSource) -> Result<(), String> {
     client.map(drop).map_err(|error| error.to_string())
 }
 
+/// Returns an error that doesn't come from the store, and that has no specific fix.
 pub(super) fn error(message: &str) -> FetchError {
-    FetchError {
-        message: message.to_owned(),
-        detail: String::new(),
-        is_unavailable: false,
-    }
+    FetchError::new(Cause::Unclassified, message)
+}
+
+/// Returns an error that the next attempt may not have.
+pub(super) fn interrupted(message: &str) -> FetchError {
+    FetchError::new(Cause::Interrupted, message)
+}
+
+pub(super) fn older_value() -> FetchError {
+    let message = "Vault returned an older value than the cluster has already read";
+    FetchError::new(Cause::OlderValue, message)
 }
 
 #[cfg(test)]

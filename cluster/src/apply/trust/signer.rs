@@ -33,6 +33,7 @@ mod tests {
 
     fn note(state: &mut State, error: Option<&str>) {
         let trouble = error.map(|error| SignerTrouble {
+            cause: 0,
             since: None,
             error: error.to_owned(),
         });

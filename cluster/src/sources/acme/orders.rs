@@ -9,8 +9,8 @@ use super::CertificateRequest;
 use crate::{
     RELEASE_0_4_LEVEL, Refusal, State,
     objects::{
-        AcmeCertificate, AcmeSource, CertificateOrder, RecordOrder, certificate_order::Stage,
-        command::Op,
+        AcmeCertificate, AcmeSource, CertificateOrder, RecordOrder, SourceCause,
+        certificate_order::Stage, command::Op,
     },
 };
 
@@ -63,13 +63,13 @@ pub enum OrderLimit {
     #[error("to stay below the CA's limit on failed validations, new orders are blocked until")]
     Failures,
     #[error(
-        "to stay below the CA's limit on certificates for the same names (see the source's \
-         --weekly-limit), new orders are blocked until"
+        "to stay below the CA's limit on certificates for the same names, new orders are blocked \
+         until"
     )]
     Certificates,
     #[error(
-        "the CA suggests an early renewal, possibly because it revoked the certificate; add \
-         --force to `waxseal secret refresh` to renew now, or the leader will renew at"
+        "the CA suggests an early renewal, possibly because it revoked the certificate, and the \
+         leader will renew at"
     )]
     Suggestions,
     #[error("to stay below the CA's limit on orders, new orders are blocked until")]
@@ -84,7 +84,7 @@ pub struct OrderDelay {
     /// The rule that delays the order the longest.
     pub limit: OrderLimit,
     /// Why the previous order for these names failed, if it did.
-    pub failure: Option<String>,
+    pub failure: Option<(SourceCause, String)>,
 }
 
 impl AcmeSource {
@@ -205,8 +205,11 @@ impl State {
                 until,
                 limit,
                 failure: last_failed.map(|order| match order.error.as_str() {
-                    "" => "the last order was interrupted".to_owned(),
-                    error => error.to_owned(),
+                    "" => (
+                        SourceCause::Interrupted,
+                        "the last order was interrupted".to_owned(),
+                    ),
+                    error => (order.cause(), error.to_owned()),
                 }),
             }),
             _ => Ok(CertificateOrder {

@@ -2,11 +2,11 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use instant_acme::{AuthorizationStatus, ChallengeType, Error, Order};
+use instant_acme::{AuthorizationStatus, ChallengeType, Error, Order, Problem};
 use tokio::time::sleep;
 
-use super::{failure, reason, transport::Transport};
-use crate::{Programs, error::quoted};
+use super::{classify, failure, kind, reason, transport::Transport};
+use crate::{Cause, Programs, error::quoted};
 
 /// The operator's program for DNS challenges.
 #[derive(Clone, Copy)]
@@ -60,10 +60,13 @@ impl<'a> Challenges<'a> {
         while let Some(mut authorization) = authorizations.next().await.transpose()? {
             let name = authorization.identifier().to_string();
             if !names.contains(&name) {
-                return Err(failure(format!(
-                    "the CA asked to validate {}, which wasn't requested",
-                    quoted(&name)
-                )));
+                return Err(failure(
+                    Cause::UnexpectedResponse,
+                    format!(
+                        "the CA asked to validate {}, which wasn't requested",
+                        quoted(&name)
+                    ),
+                ));
             }
             if authorization.status == AuthorizationStatus::Pending
                 && let Some(challenge) = authorization.challenge(ChallengeType::Dns01)
@@ -109,7 +112,10 @@ impl<'a> Challenges<'a> {
                         .dns
                         .map_or(ChallengeType::Http01, |_| ChallengeType::Dns01);
                     let Some(mut challenge) = authorization.challenge(kind) else {
-                        return Err(self.failure("the CA doesn't support this challenge type"));
+                        return Err(self.failure(
+                            Cause::ChallengeUnsupported,
+                            "the CA doesn't support this challenge type",
+                        ));
                     };
                     self.started.insert(url.clone(), false);
                     self.last_started.clone_from(&self.name);
@@ -120,7 +126,7 @@ impl<'a> Challenges<'a> {
                         Err(Error::Api(problem))
                             if transport.last_response().status.is_success() =>
                         {
-                            return Err(self.failure(&reason(&problem)));
+                            return Err(self.rejection(&problem));
                         }
                         result => result?,
                     }
@@ -129,9 +135,10 @@ impl<'a> Challenges<'a> {
                 _ => {
                     let mut challenges = authorization.challenges.iter();
                     let problem = challenges.find_map(|challenge| challenge.error.as_ref());
-                    return Err(
-                        self.failure(&problem.map_or("it gave no reason".to_owned(), reason))
-                    );
+                    return Err(match problem {
+                        Some(problem) => self.rejection(problem),
+                        None => self.failure(Cause::UnknownRefusal, "it gave no reason"),
+                    });
                 }
             }
             return Ok(false);
@@ -139,20 +146,25 @@ impl<'a> Challenges<'a> {
         Ok(true)
     }
 
-    /// Returns the error for the name that is being validated.
-    pub(super) fn failure(&self, reason: &str) -> Error {
-        let fix = match self.dns {
-            Some(_) => "check the DNS program, and raise --dns-wait if the record arrives late",
-            None => {
-                "make sure that the CA can reach your proxy on port 80 at that name, and that the \
-                 proxy has the rule from `waxseal source inspect SOURCE`"
+    /// Returns the error for a challenge that the CA has rejected.
+    fn rejection(&self, problem: &Problem) -> Error {
+        let cause = match (kind(problem), self.dns) {
+            ("dns" | "unauthorized" | "incorrectResponse", Some(_)) => Cause::DnsChallengeFailed,
+            ("connection" | "tls" | "unauthorized" | "incorrectResponse", None) => {
+                Cause::HttpChallengeFailed
             }
+            _ => classify(problem),
         };
+        self.failure(cause, &reason(problem))
+    }
+
+    /// Returns the error for the name that is being validated.
+    pub(super) fn failure(&self, cause: Cause, reason: &str) -> Error {
         let name = match self.name.as_str() {
             "" => "the names".to_owned(),
             name => quoted(name),
         };
-        failure(format!("the CA couldn't validate {name}: {reason}; {fix}"))
+        failure(cause, format!("the CA couldn't validate {name}: {reason}"))
     }
 
     /// Removes the DNS records. A leftover record is harmless, so a failure doesn't fail the order.

@@ -21,7 +21,7 @@ pub use self::{
     challenges::DnsProgram,
     order::{OrderError, ValidatedOrder},
 };
-use crate::error::{FetchError, SettingsError, escaped};
+use crate::error::{Cause, FetchError, SettingsError, escaped};
 
 /// Maximum number of bytes to show from a CA's explanation, which may end with a long link.
 const MAX_REASON_BYTES: usize = 1536;
@@ -74,8 +74,8 @@ impl Account {
     pub fn generate() -> Result<Account, FetchError> {
         let (_, key) = Key::generate_pkcs8().map_err(explain)?;
         let mut account = Account::new("", key.secret_pkcs8_der());
-        let key =
-            JwtKey::import(&account.key).map_err(|error| FetchError::new(error.to_string()))?;
+        let key = JwtKey::import(&account.key)
+            .map_err(|error| FetchError::new(Cause::Unclassified, error.to_string()))?;
         account.thumbprint = key.public_key().key_id();
         Ok(account)
     }
@@ -135,11 +135,12 @@ impl Acme {
                 .await
         };
         let (account, credentials) = registering.await.map_err(|error| {
-            let is_binding = binding.is_some() && matches!(error, Error::Api(_));
+            let is_binding = binding.is_some()
+                && matches!(error, Error::Api(_))
+                && self.0.last_response().status.is_client_error();
             let mut error = explain(error);
-            if is_binding {
-                error.message +=
-                    "; check the external account's ID and key, and whether the CA needs --email";
+            if is_binding && matches!(error.cause, Cause::UnknownRefusal | Cause::BindingRequired) {
+                error.cause = Cause::BindingRejected;
             }
             error
         })?;
@@ -160,9 +161,10 @@ impl Acme {
         // The library ignores the response. A CA rejects all requests from a deactivated account.
         match self.0.last_response().status {
             status if status.is_success() || self.is_unauthorized() => Ok(()),
-            status => Err(FetchError::new(format!(
-                "the CA responded with status {status}"
-            ))),
+            status => Err(FetchError::new(
+                Cause::UnknownRefusal,
+                format!("the CA responded with status {status}"),
+            )),
         }
     }
 
@@ -209,8 +211,8 @@ impl Binding<'_> {
         match URL_SAFE_NO_PAD.decode(&*text).map(Zeroizing::new) {
             Ok(key) if !key.is_empty() => Ok(ExternalAccountKey::new(self.id.to_owned(), &key)),
             _ => Err(FetchError::new(
-                "the external account key is not base64; use the HMAC key exactly as the CA shows \
-                 it",
+                Cause::InvalidBindingKey,
+                "the external account key is not base64",
             )),
         }
     }
@@ -225,19 +227,23 @@ fn certificate_id(renewal_id: &str) -> Option<CertificateIdentifier<'_>> {
 }
 
 /// Passes one of our own errors through the library's error type.
-fn failure(message: String) -> Error {
-    Error::Other(FetchError::new(message).into())
+fn failure(cause: Cause, message: String) -> Error {
+    Error::Other(FetchError::new(cause, message).into())
 }
 
 fn explain(error: Error) -> FetchError {
     let unexpected = |error: &dyn std::fmt::Display| {
         let text = escaped(&error.to_string(), MAX_REASON_BYTES);
-        FetchError::new(format!("the CA sent an unexpected response: {text}"))
+        FetchError::new(
+            Cause::UnexpectedResponse,
+            format!("the CA sent an unexpected response: {text}"),
+        )
     };
     match error {
-        Error::Api(problem) => {
-            FetchError::new(format!("the CA rejected the request: {}", reason(&problem)))
-        }
+        Error::Api(problem) => FetchError::new(
+            classify(&problem),
+            format!("the CA rejected the request: {}", reason(&problem)),
+        ),
         Error::Other(other) => other
             .downcast()
             .map_or_else(|other| unexpected(&other), |own| *own),
@@ -245,7 +251,27 @@ fn explain(error: Error) -> FetchError {
     }
 }
 
-/// Returns a CA's explanation in a form that is safe to show, and the fix if its type implies one.
+/// Returns a problem's type, without the prefix that all of ACME's types share.
+fn kind(problem: &Problem) -> &str {
+    let kind = problem.r#type.as_deref().unwrap_or("no type");
+    kind.trim_start_matches("urn:ietf:params:acme:error:")
+}
+
+/// Returns the cause that a problem's type implies (RFC 8555, section 6.7).
+fn classify(problem: &Problem) -> Cause {
+    match kind(problem) {
+        "externalAccountRequired" => Cause::BindingRequired,
+        "accountDoesNotExist" => Cause::AccountRejected,
+        "invalidContact" | "unsupportedContact" => Cause::InvalidContact,
+        "rejectedIdentifier" | "unsupportedIdentifier" => Cause::NameRejected,
+        "caa" => Cause::CaaForbids,
+        "dns" => Cause::NameNotResolved,
+        "rateLimited" => Cause::OrderDelayed,
+        _ => Cause::UnknownRefusal,
+    }
+}
+
+/// Returns a CA's explanation in a form that is safe to show.
 fn reason(problem: &Problem) -> String {
     let details = problem.subproblems.iter().map(|part| &part.detail);
     let details: Vec<_> = [&problem.detail]
@@ -254,13 +280,6 @@ fn reason(problem: &Problem) -> String {
         .flatten()
         .cloned()
         .collect();
-    let kind = problem.r#type.as_deref().unwrap_or("no type");
-    let kind = kind.trim_start_matches("urn:ietf:params:acme:error:");
-    let fix = match kind {
-        "externalAccountRequired" => "; add --eab-id and --eab-key-file",
-        "accountDoesNotExist" => "; run `waxseal source update NAME --new-account`",
-        _ => "",
-    };
-    let text = format!("{} ({kind})", details.join(", "));
-    escaped(&text, MAX_REASON_BYTES) + fix
+    let text = format!("{} ({})", details.join(", "), kind(problem));
+    escaped(&text, MAX_REASON_BYTES)
 }

@@ -14,10 +14,10 @@ use waxseal_ca::{
 use super::{
     Account, Acme, DnsProgram, certificate_id,
     challenges::Challenges,
-    explain, failure, reason,
+    classify, explain, failure, reason,
     retry::{Stake, Step},
 };
-use crate::FetchError;
+use crate::{Cause, FetchError};
 
 /// Time limit for the validation, and again for the issuance. Some CAs need minutes.
 const STEP_TIMEOUT: Duration = Duration::from_secs(10 * 60);
@@ -106,7 +106,9 @@ impl Acme {
             }
         };
         let result = timeout(limit, validating).await;
-        let result = result.unwrap_or_else(|_| Err(challenges.failure("it didn't finish in time")));
+        let result = result.unwrap_or_else(|_| {
+            Err(challenges.failure(Cause::UnknownRefusal, "it didn't finish in time"))
+        });
         challenges.clean_up().await;
         let order = result.map_err(|error| OrderError {
             failed_name: challenges.last_started(),
@@ -134,8 +136,8 @@ impl Acme {
             .map(|date| OffsetDateTime::from(date) - clock.now());
         if skew.is_some_and(|skew| skew.abs() > MAX_CLOCK_SKEW) {
             return Err(failure(
-                "the leader's clock differs from the CA's by more than an hour; correct the clock"
-                    .to_owned(),
+                Cause::ClockSkew,
+                "the leader's clock differs from the CA's by more than an hour".to_owned(),
             ));
         }
         let names: Vec<_> = names.iter().cloned().map(Identifier::Dns).collect();
@@ -149,11 +151,12 @@ impl Acme {
             }
         }
         match account.new_order(&NewOrder::new(&names)).await {
-            Err(Error::Api(problem)) if self.is_unauthorized() => Err(failure(format!(
-                "the CA rejected the account: {}; if it was deactivated, run `waxseal source \
-                 update NAME --new-account`",
-                reason(&problem)
-            ))),
+            Err(Error::Api(problem))
+                if self.is_unauthorized() && classify(&problem) == Cause::UnknownRefusal =>
+            {
+                let message = format!("the CA rejected the account: {}", reason(&problem));
+                Err(failure(Cause::AccountRejected, message))
+            }
             result => result,
         }
     }
@@ -186,15 +189,22 @@ impl ValidatedOrder<'_> {
     /// See [`OrderError`].
     pub async fn issue(mut self, clock: &dyn Clock) -> Result<ServerCertificate, OrderError> {
         let key = ServerKey::generate(self.names).and_then(|key| Ok((key.request_der()?, key)));
-        let (request, key) = key.map_err(|error| FetchError::new(error.to_string()))?;
+        let (request, key) =
+            key.map_err(|error| FetchError::new(Cause::Unclassified, error.to_string()))?;
         let chain = timeout(STEP_TIMEOUT, self.finalize(&request)).await;
         let chain = chain.unwrap_or_else(|_| {
-            let error = failure("the CA didn't send the certificate in time".to_owned());
+            let error = failure(
+                Cause::UnknownRefusal,
+                "the CA didn't send the certificate in time".to_owned(),
+            );
             Err(self.acme.order_error(error, true))
         })?;
         key.accept(chain.as_bytes(), clock.now()).map_err(|error| {
             self.acme.order_error(
-                failure(format!("the CA's certificate can't be used: {error}")),
+                failure(
+                    Cause::UnknownRefusal,
+                    format!("the CA's certificate can't be used: {error}"),
+                ),
                 true,
             )
         })
@@ -214,10 +224,12 @@ impl ValidatedOrder<'_> {
             let result = match status {
                 Ok(OrderStatus::Invalid) => {
                     let problem = self.order.state().error.as_ref();
-                    let reason = problem.map_or("check the names' CAA records".to_owned(), reason);
-                    let error = FetchError::new(format!(
-                        "the CA declined to issue the certificate: {reason}"
-                    ));
+                    let reason = problem.map_or("it gave no reason".to_owned(), reason);
+                    let cause = problem.map_or(Cause::UnknownRefusal, classify);
+                    let error = FetchError::new(
+                        cause,
+                        format!("the CA declined to issue the certificate: {reason}"),
+                    );
                     return Err(rejection.unwrap_or(error.into()));
                 }
                 Ok(OrderStatus::Ready)

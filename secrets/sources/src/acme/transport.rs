@@ -21,7 +21,7 @@ use tokio::sync::OnceCell;
 
 use crate::{
     FETCH_TIMEOUT,
-    error::{FetchError, SettingsError, quoted},
+    error::{Cause, FetchError, SettingsError, quoted},
     https,
 };
 
@@ -95,8 +95,8 @@ impl Transport {
         let url = Url::parse(&head.uri.to_string()).ok();
         let Some(url) = url.filter(|url| url.origin() == self.0.directory.origin()) else {
             return Err(FetchError::new(
-                "the CA returned a URL that is not on the same server as its directory; use the \
-                 directory URL that the CA documents",
+                Cause::WrongDirectory,
+                "the CA returned a URL that is not on the same server as its directory",
             ));
         };
         let client = self.0.client.get_or_try_init(async || {
@@ -112,19 +112,18 @@ impl Transport {
             .request(head.method, url.clone())
             .headers(head.headers);
         let failed = |error| {
-            FetchError::unavailable(format!(
-                "the CA is unavailable: {}",
-                https::describe(&error)
-            ))
+            let (cause, problem) = https::describe(&error);
+            FetchError::unavailable(cause, format!("the CA is unavailable: {problem}"))
         };
         let mut response = request.body(body.to_bytes()).send().await.map_err(failed)?;
         let mut body = Vec::new();
         while let Some(chunk) = response.chunk().await.map_err(failed)? {
             body.extend_from_slice(&chunk);
             if body.len() > MAX_RESPONSE_BYTES {
-                return Err(FetchError::new(format!(
-                    "the CA's response is larger than {MAX_RESPONSE_BYTES} bytes"
-                )));
+                return Err(FetchError::new(
+                    Cause::UnexpectedResponse,
+                    format!("the CA's response is larger than {MAX_RESPONSE_BYTES} bytes"),
+                ));
             }
         }
         let headers = std::mem::take(response.headers_mut());
@@ -167,18 +166,16 @@ impl Transport {
             || serde_json::from_slice::<Problem>(&body).is_ok() && status.as_u16() >= 400;
         let is_wrong_url = is_directory && status == StatusCode::NOT_FOUND;
         if !status.is_success() && !is_wrong_url && (is_directory || !is_problem()) {
-            return Err(FetchError::unavailable(format!(
-                "the CA responded with status {}; {}",
-                status.as_u16(),
-                https::CHECK_SERVER
-            )));
+            let message = format!("the CA responded with status {}", status.as_u16());
+            return Err(FetchError::unavailable(Cause::UnexpectedResponse, message));
         }
         let directory = || serde_json::from_slice::<Directory>(&body).ok();
         if is_directory
             && directory().is_none_or(|directory| directory.new_nonce.parse::<Uri>().is_err())
         {
             return Err(FetchError::new(
-                "the URL is not an ACME directory; use the directory URL that the CA documents",
+                Cause::WrongDirectory,
+                "the URL is not an ACME directory",
             ));
         }
         let mut response = Response::new(Full::new(Bytes::from(body)));

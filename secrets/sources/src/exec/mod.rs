@@ -13,7 +13,7 @@ use zeroize::Zeroizing;
 
 use crate::{
     FETCH_TIMEOUT,
-    error::{FetchError, SettingsError, escaped, quoted},
+    error::{Cause, FetchError, SettingsError, escaped, quoted},
 };
 use command_line::CommandLine;
 use runner::{Outcome, Run};
@@ -128,29 +128,32 @@ impl Programs {
         let program = format!("DNS program {}", quoted(name));
         let input = json!({"action": action, "name": record, "value": value});
         let outcome = self.run(name, &program, &input).await?;
-        let problem = match outcome.status {
+        let (cause, problem) = match outcome.status {
             Some(status) if status.success() => return Ok(()),
-            Some(status) => format!("it failed with {status}"),
-            None => format!("it did not finish within {} s", FETCH_TIMEOUT.as_secs()),
+            Some(status) => (Cause::ProgramFailed, format!("it failed with {status}")),
+            None => (
+                Cause::ProgramTimedOut,
+                format!("it did not finish within {} s", FETCH_TIMEOUT.as_secs()),
+            ),
         };
         let message = format!("the {program} couldn't {action} the record {record}: {problem}");
-        Err(FetchError::new(message).with_detail(standard_error(&outcome)))
+        Err(FetchError::new(cause, message).with_detail(standard_error(&outcome)))
     }
 
     /// Runs the program listed under `name`. `noun` describes it in errors.
     async fn run(&self, name: &str, noun: &str, input: &Value) -> Result<Outcome, FetchError> {
         let program = self.0.lock().get(name).cloned();
         let Some(Program { command, user }) = program else {
-            return Err(FetchError::new(format!(
-                "this manager has no {noun}; add it to secret-commands in every manager's \
-                 daemon.json, and reload the daemons"
-            )));
+            let message = format!("this manager has no {noun}");
+            return Err(FetchError::new(Cause::MissingProgram, message));
         };
         if !user.is_reachable() {
-            return Err(FetchError::new(format!(
-                "the {noun} can't run as another user, because the daemon isn't running as root; \
-                 remove secret-command-user from daemon.json"
-            )));
+            return Err(FetchError::new(
+                Cause::ProgramNeedsRoot,
+                format!(
+                    "the {noun} can't run as another user, because the daemon isn't running as root"
+                ),
+            ));
         }
         let input = format!("{input}\n");
         let run = Run {
@@ -159,12 +162,8 @@ impl Programs {
             timeout: FETCH_TIMEOUT,
         };
         command.run_confined(&user, run).await.map_err(|error| {
-            FetchError::new(format!(
-                "failed to start the {noun}: {error}; make sure that the program exists and that \
-                 the user with UID {} can run it",
-                user.uid
-            ))
-            .with_detail(command.to_string())
+            let message = format!("failed to start the {noun} as UID {}: {error}", user.uid);
+            FetchError::new(Cause::ProgramNotStarted, message).with_detail(command.to_string())
         })
     }
 
@@ -197,22 +196,28 @@ pub(crate) fn printed_value(
     let program = format!("the {noun}");
     let error = match outcome.status {
         // Check this first, because closing the pipe usually makes the program fail.
-        _ if outcome.stdout.len() > MAX_SECRET_BYTES => FetchError::new(format!(
-            "{program} printed more than {MAX_SECRET_BYTES} bytes, which is the limit for a \
-             secret; use a smaller value"
-        )),
-        None => FetchError::unavailable(format!(
-            "{program} did not finish within {} s and was killed; make sure that it can reach its \
-             store and doesn't wait for input",
-            FETCH_TIMEOUT.as_secs()
-        )),
-        Some(status) if !status.success() => FetchError::new(format!(
-            "{program} failed with {status}; check the secret's ref and field options"
-        )),
-        Some(_) if outcome.stdout.is_empty() => FetchError::new(format!(
-            "{program} printed nothing, but a secret can't be empty; check the secret's ref and \
-             field options"
-        )),
+        _ if outcome.stdout.len() > MAX_SECRET_BYTES => FetchError::new(
+            Cause::TooLarge,
+            format!(
+                "{program} printed more than {MAX_SECRET_BYTES} bytes, which is the limit for a \
+                 secret"
+            ),
+        ),
+        None => FetchError::unavailable(
+            Cause::ProgramTimedOut,
+            format!(
+                "{program} did not finish within {} s and was killed",
+                FETCH_TIMEOUT.as_secs()
+            ),
+        ),
+        Some(status) if !status.success() => FetchError::new(
+            Cause::ProgramFailed,
+            format!("{program} failed with {status}"),
+        ),
+        Some(_) if outcome.stdout.is_empty() => FetchError::new(
+            Cause::ProgramFailed,
+            format!("{program} printed nothing, but a secret can't be empty"),
+        ),
         // Copy the value, because the buffer is large enough for any secret.
         Some(_) => return Ok(Zeroizing::new(outcome.stdout.to_vec())),
     };

@@ -18,7 +18,7 @@ use zeroize::Zeroizing;
 
 use crate::{
     FETCH_TIMEOUT,
-    error::{FetchError, SettingsError, quoted},
+    error::{Cause, FetchError, SettingsError, quoted},
 };
 
 /// A child namespace that doesn't exist, for detecting servers that ignore namespaces.
@@ -48,6 +48,8 @@ enum Failure {
     /// Vault responded with status 403, so another token may work.
     Denied {
         is_invalid_token: bool,
+        /// The path of the denied request.
+        path: String,
     },
     Other(FetchError),
 }
@@ -136,10 +138,8 @@ impl Vault {
         sign: Sign<'_>,
     ) -> Result<Fields, FetchError> {
         check_path(reference).map_err(|problem| {
-            FetchError::new(format!(
-                "the reference {} {problem}; use a path below the source's mount, such as shop/db",
-                quoted(reference)
-            ))
+            let message = format!("the reference {} {problem}", quoted(reference));
+            FetchError::new(Cause::InvalidReference, message)
         })?;
         let reading = async {
             let was_detected = self.engine.lock().is_some();
@@ -154,11 +154,13 @@ impl Vault {
         };
         let result = tokio::time::timeout(self.timeout, reading).await;
         let result = result.map_err(|_elapsed| {
-            FetchError::unavailable(format!(
-                "Vault is unavailable: it did not respond within {} s; check the server and the \
-                 source's addresses",
-                self.timeout.as_secs()
-            ))
+            FetchError::unavailable(
+                Cause::Unreachable,
+                format!(
+                    "Vault is unavailable: it did not respond within {} s",
+                    self.timeout.as_secs()
+                ),
+            )
         })?;
         if result.is_err() {
             *self.engine.lock() = None;
@@ -178,28 +180,41 @@ impl Vault {
             Login::Jwt { .. } => subject,
             Login::AppRole { .. } => "",
         });
-        for _attempt in 0..2 {
+        let mut may_retry = true;
+        let (is_invalid, path) = loop {
             let token = self.token(&session, started, first, sign).await?;
-            let is_invalid = match self.read_with(&token, first, reference).await {
+            let (is_invalid, path) = match self.read_with(&token, first, reference).await {
                 Ok(fields) => return Ok(fields),
                 Err(Failure::Other(error)) => return Err(error),
-                Err(Failure::Denied { is_invalid_token }) => is_invalid_token,
+                Err(Failure::Denied {
+                    is_invalid_token,
+                    path,
+                }) => (is_invalid_token, path),
             };
             let mut session = session.lock().await;
-            if !session.record_denial(&token, started, is_invalid) {
-                break;
+            if !session.record_denial(&token, started, is_invalid) || !may_retry {
+                break (is_invalid, path);
             }
-        }
+            may_retry = false;
+        };
         let reader = match self.login {
             Login::Jwt { .. } => format!("subject {}", quoted(subject)),
             Login::AppRole { .. } => "the source's AppRole".to_owned(),
         };
-        Err(FetchError::new(format!(
-            "Vault denied access to {} in mount {}; make sure that the mount exists and that a \
-             policy lets {reader} read this path",
-            quoted(reference),
-            quoted(&self.mount)
-        )))
+        let (cause, what) = if is_invalid {
+            let message = "Vault rejected a token that it had just issued (status 403)";
+            return Err(FetchError::new(Cause::TokenRejected, message));
+        } else if path == self.lookup_path() {
+            (Cause::MountDenied, format!("mount {}", quoted(&self.mount)))
+        } else {
+            (Cause::PathDenied, format!("path {}", quoted(&path)))
+        };
+        let message = format!("Vault denied access to {what} for {reader} (status 403)");
+        Err(FetchError::new(cause, message))
+    }
+
+    fn lookup_path(&self) -> String {
+        format!("sys/internal/ui/mounts/{}", self.mount)
     }
 
     async fn token(
@@ -228,10 +243,7 @@ impl Vault {
             }
             Login::Jwt { role } => {
                 let jwt = sign().ok_or_else(|| {
-                    FetchError::new(
-                        "failed to sign a login token for Vault; check the cluster's login key \
-                         with `waxseal source key`",
-                    )
+                    FetchError::new(Cause::NoLoginKey, "failed to sign a login token for Vault")
                 })?;
                 json!({ "role": role, "jwt": jwt.as_str() })
             }
@@ -268,11 +280,13 @@ impl Vault {
             SecretsEngine::Kv1 => format!("{mount}/{reference}"),
             SecretsEngine::Kv2 => format!("{mount}/data/{reference}"),
             SecretsEngine::Database if reference.contains('/') => {
-                return Err(Failure::Other(FetchError::new(format!(
-                    "{} is not the name of a database role; set the secret's ref option to the \
-                     name of a static role, without a path",
-                    quoted(reference)
-                ))));
+                return Err(Failure::Other(FetchError::new(
+                    Cause::InvalidReference,
+                    format!(
+                        "{} is a path, not the name of a database role",
+                        quoted(reference)
+                    ),
+                )));
             }
             SecretsEngine::Database => format!("{mount}/static-creds/{reference}"),
         };
@@ -284,18 +298,21 @@ impl Vault {
 
     /// Looks up the mount. Any token that can read something in the mount may do this.
     async fn detect_engine(&self, token: &Token) -> Result<SecretsEngine, Failure> {
-        let path = format!("sys/internal/ui/mounts/{}", self.mount);
+        let path = self.lookup_path();
         if !self.namespace.is_empty() {
             // Vault Community Edition ignores the namespace and serves the root's data. If the
             // token is the reason that this request fails, the lookup below fails too.
             let missing = format!("{}/{MISSING_NAMESPACE}", self.namespace);
             match self.get(token, None, &missing, &path).await {
                 Ok(reply) if reply.status == 200 => {
-                    return Err(Failure::Other(FetchError::new(format!(
-                        "this Vault server ignores namespaces, so it would read from the root \
-                         namespace instead of {}; remove the namespace from the source",
-                        quoted(&self.namespace)
-                    ))));
+                    return Err(Failure::Other(FetchError::new(
+                        Cause::NamespaceIgnored,
+                        format!(
+                            "this Vault server ignores namespaces, so it would read from the root \
+                         namespace instead of {}",
+                            quoted(&self.namespace)
+                        ),
+                    )));
                 }
                 Err(Failure::Other(error)) => return Err(error.into()),
                 Ok(_) | Err(Failure::Denied { .. }) => {}
@@ -310,6 +327,7 @@ impl Vault {
                 (
                     Err(Failure::Denied {
                         is_invalid_token: false,
+                        ..
                     }),
                     Some(millis),
                 ) => {
@@ -339,7 +357,11 @@ impl Vault {
         let reply = self.servers.send(&request).await?;
         if reply.status == 403 {
             let is_invalid_token = response::mentions(&reply.body, "invalid token");
-            return Err(Failure::Denied { is_invalid_token });
+            let path = path.to_owned();
+            return Err(Failure::Denied {
+                is_invalid_token,
+                path,
+            });
         }
         Ok(reply)
     }

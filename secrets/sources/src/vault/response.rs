@@ -12,7 +12,7 @@ use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 use waxseal_secrets::MAX_SECRET_BYTES;
 use zeroize::Zeroizing;
 
-use crate::error::{FetchError, quoted};
+use crate::error::{Cause, FetchError, quoted};
 
 /// Maximum size of a response. Vault's integrated storage limits an entry to half of this.
 pub const MAX_RESPONSE_BYTES: usize = 2 << 20;
@@ -21,18 +21,30 @@ const MAX_TOKEN_BYTES: usize = 8 << 10;
 /// Limit for durations from Vault, so that adding them to a time can't overflow.
 const MAX_DURATION: Duration = Duration::from_secs(365 * 24 * 3600);
 
-/// Phrases in Vault's login errors, and the causes that they indicate.
-const LOGIN_PROBLEMS: [(&str, &str); 9] = [
-    ("could not be found", "the role doesn't exist"),
-    ("signature", "it doesn't trust the cluster's login key"),
-    ("audience", "the role's bound_audiences doesn't match"),
-    ("issuer", "the auth method's bound_issuer doesn't match"),
-    ("subject", "the role's bound_subject doesn't match"),
-    ("expired", "its clock differs from the manager's"),
-    ("not yet valid", "its clock differs from the manager's"),
-    ("claim", "the token's claims don't match the role"),
-    ("secret id", "the role ID or secret ID is invalid"),
+/// Phrases in Vault's login errors, and what they indicate. The first match applies, because some
+/// errors also repeat the name of a role or claim.
+#[rustfmt::skip]
+const LOGIN_PROBLEMS: [(&str, Cause, &str); 16] = [
+    ("could not be found", Cause::UnknownRole, "the role doesn't exist"),
+    ("CIDR restrictions", Cause::AddressNotAllowed, "it doesn't allow the manager's address"),
+    ("no known key successfully validated", Cause::UntrustedLoginKey, UNTRUSTED_KEY),
+    ("failed to verify id token signature", Cause::UntrustedLoginKey, UNTRUSTED_KEY),
+    ("audience claim", Cause::WrongAudience, "the role's bound_audiences doesn't match"),
+    ("(aud) claim", Cause::WrongAudience, "the role's bound_audiences doesn't match"),
+    ("(iss) claim", Cause::WrongIssuer, "the auth method's bound_issuer doesn't match"),
+    ("(sub) claim", Cause::WrongClaims, "the role's bound_subject doesn't match"),
+    ("(exp) claim", Cause::ClockSkew, OTHER_CLOCK),
+    ("(nbf) claim", Cause::ClockSkew, OTHER_CLOCK),
+    ("(iat) claim", Cause::ClockSkew, OTHER_CLOCK),
+    ("error validating claims", Cause::WrongClaims, "the role's bound_claims doesn't match"),
+    ("not found in token", Cause::WrongClaims, "the role needs a claim that the token lacks"),
+    ("invalid role or secret ID", Cause::WrongAppRole, WRONG_APP_ROLE),
+    ("invalid role ID", Cause::WrongAppRole, WRONG_APP_ROLE),
+    ("invalid secret ID", Cause::WrongAppRole, WRONG_APP_ROLE),
 ];
+const UNTRUSTED_KEY: &str = "it doesn't trust the cluster's login key";
+const OTHER_CLOCK: &str = "its clock differs from the manager's";
+const WRONG_APP_ROLE: &str = "the role ID or secret ID is invalid";
 
 /// A supported kind of secrets engine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -114,14 +126,15 @@ impl SecretsEngine {
             version: Option<String>,
         }
         let invalid = |problem: &str| {
-            FetchError::new(format!(
-                "the source's mount {} {problem}; set --mount to the path of a KV or database \
-                 engine from `vault secrets list`",
-                quoted(mount)
-            ))
+            let message = format!("the source's mount {} {problem}", quoted(mount));
+            FetchError::new(Cause::WrongMount, message)
         };
         if status != 200 {
-            return Err(invalid(&format!("was not found (status {status})")));
+            let message = format!(
+                "Vault rejected the lookup of mount {} with status {status}",
+                quoted(mount)
+            );
+            return Err(FetchError::new(Cause::UnknownRefusal, message));
         }
         let found: Mount = data(body)?;
         let version = found.options.and_then(|options| options.version);
@@ -215,24 +228,25 @@ impl Fields {
         let (found, shown) = match (field, self.values.len()) {
             ("", 0 | 1) => (self.values.values().next(), "the value".to_owned()),
             ("", count) => {
-                return Err(FetchError::new(format!(
-                    "the secret has {count} fields in Vault; choose one with the field option"
-                )));
+                let message = format!("the secret has {count} fields in Vault");
+                return Err(FetchError::new(Cause::AmbiguousField, message));
             }
             _ => (self.values.get(field), format!("field {}", quoted(field))),
         };
-        let problem = match found {
-            None => "doesn't exist in Vault; check the secret's ref and field options",
+        let (cause, problem) = match found {
+            None => (Cause::MissingField, "doesn't exist in Vault"),
             // Vault rounds long numbers, so converting them to text could change a secret.
-            Some(None) => "is not a string in Vault; store it as a JSON string",
-            Some(Some(text)) if text.is_empty() => "is empty in Vault; store a value there",
-            Some(Some(text)) if text.len() > MAX_SECRET_BYTES => &format!(
-                "is larger than {MAX_SECRET_BYTES} bytes, which is the limit for a secret; use a \
-                 smaller value"
+            Some(None) => (Cause::NotAString, "is not a string in Vault"),
+            Some(Some(text)) if text.is_empty() => (Cause::EmptyValue, "is empty in Vault"),
+            Some(Some(text)) if text.len() > MAX_SECRET_BYTES => (
+                Cause::TooLarge,
+                &*format!(
+                    "is larger than {MAX_SECRET_BYTES} bytes, which is the limit for a secret"
+                ),
             ),
             Some(Some(text)) => return Ok(Zeroizing::new(text.as_bytes().to_vec())),
         };
-        Err(FetchError::new(format!("{shown} {problem}")))
+        Err(FetchError::new(cause, format!("{shown} {problem}")))
     }
 
     /// Returns when to read again: the `ttl` of a KV version 1 secret, or the time until a static
@@ -272,8 +286,8 @@ impl Token {
         let token = Zeroizing::new(auth.client_token);
         if !(1..=MAX_TOKEN_BYTES).contains(&token.len()) {
             return Err(FetchError::new(
-                "Vault accepted the login but didn't return a usable token; make sure that the \
-                 auth method doesn't require multi-factor authentication",
+                Cause::NoToken,
+                "Vault accepted the login but didn't return a usable token",
             ));
         }
         let mut header = HeaderValue::from_str(&token).map_err(|_| malformed())?;
@@ -290,8 +304,18 @@ impl Token {
     }
 }
 
-pub(super) fn is_json_object(body: &[u8]) -> bool {
-    body.trim_ascii_start().starts_with(b"{") && serde_json::from_slice::<IgnoredAny>(body).is_ok()
+/// Returns true if a response has Vault's format. A gateway's JSON error says nothing about Vault.
+pub(super) fn is_from_vault(status: u16, body: &[u8]) -> bool {
+    #[derive(Deserialize)]
+    struct Shape {
+        errors: Option<Vec<IgnoredAny>>,
+        data: Option<IgnoredAny>,
+        request_id: Option<IgnoredAny>,
+    }
+    body.trim_ascii_start().starts_with(b"{")
+        && serde_json::from_slice(body).is_ok_and(|it: Shape| {
+            status == 200 || it.errors.is_some() || it.data.is_some() || it.request_id.is_some()
+        })
 }
 
 /// Returns true if an error response contains `phrase`, ignoring case.
@@ -319,8 +343,8 @@ fn envelope<'a, T: Deserialize<'a>>(body: &'a [u8]) -> Result<Envelope<T>, Fetch
         .is_some_and(|lease| !lease.is_empty())
     {
         return Err(FetchError::new(
-            "Vault returned a secret with a lease, but dynamic secrets are not supported; use a \
-             KV secret or a static database role",
+            Cause::Leased,
+            "Vault returned a secret with a lease, but dynamic secrets are not supported",
         ));
     }
     Ok(envelope)
@@ -328,8 +352,8 @@ fn envelope<'a, T: Deserialize<'a>>(body: &'a [u8]) -> Result<Envelope<T>, Fetch
 
 fn malformed() -> FetchError {
     FetchError::unavailable(
-        "Vault's response doesn't have the expected format; make sure that the source's addresses \
-         lead to Vault or OpenBao",
+        Cause::UnexpectedResponse,
+        "Vault's response (status 200) doesn't have the expected format",
     )
 }
 
@@ -337,49 +361,43 @@ fn read_error(engine: SecretsEngine, reference: &str, status: u16, body: &[u8]) 
     let metadata = data::<Versioned<IgnoredAny>>(body).ok();
     let metadata = metadata.and_then(|versioned| versioned.metadata);
     let reference = quoted(reference);
-    FetchError::new(match (status, metadata) {
-        (400 | 404, _) if engine == SecretsEngine::Database => format!(
-            "Vault has no static database role {reference}; check the secret's ref option, and \
-             note that dynamic roles are not supported"
+    let is_database = engine == SecretsEngine::Database;
+    let (cause, message) = match (status, metadata) {
+        (400 | 404, _) if is_database && (status == 404 || mentions(body, "unknown role")) => (
+            Cause::MissingDatabaseRole,
+            format!("Vault has no static database role {reference}"),
         ),
-        (404, Some(version)) if version.destroyed == Some(true) => format!(
-            "the latest version of {reference} was destroyed in Vault; write a new version with \
-             `vault kv put`"
+        (404, Some(version)) if version.destroyed == Some(true) => (
+            Cause::Destroyed,
+            format!("the latest version of {reference} was destroyed in Vault"),
         ),
-        (404, Some(version))
-            if version
-                .deletion_time
-                .as_ref()
-                .is_some_and(|at| !at.is_empty()) =>
-        {
-            format!(
-                "the latest version of {reference} was deleted in Vault; restore it with `vault \
-                 kv undelete`, or write a new version"
-            )
-        }
-        (404, _) => format!(
-            "{reference} doesn't exist in Vault; set the secret's ref option to the path below the \
-             source's mount, without 'data/'"
+        (
+            404,
+            Some(Metadata {
+                deletion_time: Some(at),
+                ..
+            }),
+        ) if !at.is_empty() => (
+            Cause::Deleted,
+            format!("the latest version of {reference} was deleted in Vault"),
         ),
-        _ => format!(
-            "Vault rejected the request for {reference} with status {status}; check the secret's \
-             ref option and Vault's log"
+        (404, _) => (
+            Cause::MissingPath,
+            format!("{reference} doesn't exist in Vault"),
         ),
-    })
+        _ => (
+            Cause::UnknownRefusal,
+            format!("Vault rejected the request for {reference} with status {status}"),
+        ),
+    };
+    FetchError::new(cause, message)
 }
 
 fn login_error(status: u16, body: &[u8]) -> FetchError {
+    let message = format!("Vault rejected the login with status {status}");
     let mut known = LOGIN_PROBLEMS.iter();
-    let cause = match known.find(|(phrase, _)| mentions(body, phrase)) {
-        Some((_, cause)) => format!(", because {cause}"),
-        None if matches!(status, 403 | 404) => {
-            ", because the auth method isn't enabled at that path or the role is locked out"
-                .to_owned()
-        }
-        None => String::new(),
-    };
-    FetchError::new(format!(
-        "Vault rejected the login with status {status}{cause}; compare Vault's auth method with \
-         `waxseal source inspect`"
-    ))
+    match known.find(|(phrase, ..)| mentions(body, phrase)) {
+        Some((_, cause, reason)) => FetchError::new(*cause, format!("{message}, because {reason}")),
+        None => FetchError::new(Cause::LoginDenied, message),
+    }
 }

@@ -24,8 +24,8 @@ use super::{
 };
 use crate::{
     FETCH_TIMEOUT,
-    error::{FetchError, SettingsError},
-    https::{self, CHECK_SERVER, describe},
+    error::{Cause, FetchError, SettingsError},
+    https::{self, describe},
 };
 
 /// Delays between attempts while a server is catching up or is upgrading a mount.
@@ -34,8 +34,10 @@ const CATCH_UP_MILLIS: [u64; 5] = [100, 200, 400, 800, 1600];
 /// Limit for a server's `Retry-After` header, in seconds.
 const MAX_RETRY_AFTER_SECS: u64 = 300;
 
-const RATE_LIMITED: &str =
-    "Vault is limiting the rate of requests (status 429); raise its quota, or refresh less often";
+const RATE_LIMITED: &str = "the server is limiting the rate of requests (status 429)";
+
+/// Phrases in the errors of a standby that can't forward a request.
+const NO_ACTIVE_SERVER: [&str; 2] = ["active cluster node not found", "no active Vault instance"];
 
 pub(super) struct Servers {
     addresses: Vec<Url>,
@@ -79,10 +81,8 @@ pub(super) struct Reply {
 enum Miss {
     /// The server named the configured address with this index.
     Redirect(usize),
-    /// Another server may work. The text states the problem and the fix.
-    Unavailable(String),
-    /// Like `Unavailable`, but the same server may work in a moment.
-    CatchingUp(String),
+    /// Another server may work. With [`Cause::CatchingUp`], the same server may work in a moment.
+    Unavailable(Cause, String),
     /// Another server wouldn't help.
     Final(FetchError),
 }
@@ -119,7 +119,7 @@ impl Servers {
             .lock()
             .is_some_and(|until| Instant::now() < until)
         {
-            return Err(FetchError::unavailable(RATE_LIMITED));
+            return Err(FetchError::unavailable(Cause::RateLimited, RATE_LIMITED));
         }
         let mut delays = CATCH_UP_MILLIS.into_iter();
         loop {
@@ -153,18 +153,17 @@ impl Servers {
                     return Ok(reply);
                 }
                 Err(Miss::Final(error)) => return Err(error),
-                Err(Miss::CatchingUp(problem)) => {
-                    *is_catching_up = true;
-                    problems.push((index, problem));
+                Err(Miss::Unavailable(cause, problem)) => {
+                    *is_catching_up |= cause == Cause::CatchingUp;
+                    problems.push((index, cause, problem));
                 }
-                Err(Miss::Unavailable(problem)) => problems.push((index, problem)),
                 // Only the server changes. The location's path is never used.
                 Err(Miss::Redirect(target)) => {
                     if let Some(position) = untried.iter().position(|other| *other == target) {
                         untried.rotate_left(position);
                     } else {
                         let problem = "it redirected to an address that was already tried";
-                        problems.push((index, format!("{problem}; {CHECK_SERVER}")));
+                        problems.push((index, Cause::NoActiveServer, problem.to_owned()));
                     }
                 }
             }
@@ -173,8 +172,10 @@ impl Servers {
     }
 
     async fn exchange(&self, server: usize, request: RequestBuilder) -> Result<Reply, Miss> {
-        let failed = |error| Miss::Unavailable(describe(&error));
-        let unavailable = |problem: &str| Miss::Unavailable(format!("{problem}; {CHECK_SERVER}"));
+        let failed = |error| {
+            let (cause, problem) = describe(&error);
+            Miss::Unavailable(cause, problem)
+        };
         let sent = request.timeout(self.request_timeout).send().await;
         let mut response = sent.map_err(failed)?;
         let status = response.status().as_u16();
@@ -185,13 +186,19 @@ impl Servers {
         let mut body = Zeroizing::new(Vec::new());
         while let Some(chunk) = response.chunk().await.map_err(failed)? {
             if body.len() + chunk.len() > MAX_RESPONSE_BYTES {
-                return Err(Miss::Final(FetchError::new(format!(
-                    "Vault's response is larger than {MAX_RESPONSE_BYTES} bytes; store less data \
-                     at this path"
-                ))));
+                return Err(Miss::Final(FetchError::new(
+                    Cause::TooLarge,
+                    format!("Vault's response is larger than {MAX_RESPONSE_BYTES} bytes"),
+                )));
             }
             body.extend_from_slice(&chunk);
         }
+        let unavailable = |cause, problem: &str| {
+            Err(Miss::Unavailable(
+                cause,
+                format!("{problem} (status {status})"),
+            ))
+        };
         match status {
             429 => {
                 let secs = response
@@ -201,35 +208,44 @@ impl Servers {
                 *self.paused_until.lock() = secs.map(|secs| {
                     Instant::now() + Duration::from_secs(secs.min(MAX_RETRY_AFTER_SECS))
                 });
-                Err(Miss::Final(FetchError::unavailable(RATE_LIMITED)))
+                Err(Miss::Final(FetchError::unavailable(
+                    Cause::RateLimited,
+                    RATE_LIMITED,
+                )))
             }
-            400 if response::mentions(&body, "non-versioned to versioned") => {
-                Err(Miss::CatchingUp(
-                    "it is upgrading the mount to KV version 2; try again soon".to_owned(),
-                ))
+            400 if body.starts_with(b"Client sent an HTTP request to an HTTPS server") => {
+                unavailable(Cause::NeedsTls, "it requires TLS")
             }
-            412 => Err(Miss::CatchingUp(
-                "it responded with status 412, because it is behind the active server; try \
-                 again in a moment"
-                    .to_owned(),
-            )),
-            503 if response::mentions(&body, "sealed") => {
-                Err(Miss::Unavailable("it is sealed; unseal it".to_owned()))
-            }
-            400 if body.starts_with(b"Client sent an HTTP request to an HTTPS server") => Err(
-                Miss::Unavailable("it requires TLS; use an https:// address".to_owned()),
+            _ if !response::is_from_vault(status, &body) => unavailable(
+                Cause::UnexpectedResponse,
+                "its response is not in Vault's format",
             ),
+            400 if response::mentions(&body, "non-versioned to versioned") => unavailable(
+                Cause::CatchingUp,
+                "it is upgrading the mount to KV version 2",
+            ),
+            412 => unavailable(Cause::CatchingUp, "it is behind the active server"),
+            503 if response::mentions(&body, "is sealed") => {
+                unavailable(Cause::Sealed, "it is sealed")
+            }
+            500..
+                if NO_ACTIVE_SERVER
+                    .iter()
+                    .any(|it| response::mentions(&body, it)) =>
+            {
+                unavailable(
+                    Cause::NoActiveServer,
+                    "it is a standby without an active server",
+                )
+            }
             500 if response::mentions(&body, "not an allowed role") => {
                 Err(Miss::Final(FetchError::new(
-                    "Vault's database connection doesn't allow this role; add the role to the \
-                     connection's allowed_roles",
+                    Cause::DatabaseRoleNotAllowed,
+                    "Vault's database connection doesn't allow this role",
                 )))
             }
             // Statuses 472 and 473 come from secondaries and standbys.
-            472 | 473 | 500.. => Err(unavailable(&format!("it responded with status {status}"))),
-            _ if !response::is_json_object(&body) => Err(unavailable(&format!(
-                "its response (status {status}) is not a JSON object"
-            ))),
+            472 | 473 | 500.. => unavailable(Cause::UnknownRefusal, "it reported an error"),
             _ => Ok(Reply {
                 server,
                 status,
@@ -247,22 +263,21 @@ impl Servers {
         match self.addresses.iter().position(is_target) {
             Some(index) => Miss::Redirect(index),
             None => Miss::Unavailable(
-                "it redirected to an address that the source doesn't list; add each server's \
-                 api_addr to the source"
-                    .to_owned(),
+                Cause::UnlistedRedirect,
+                "it redirected to an address that the source doesn't list".to_owned(),
             ),
         }
     }
 
     /// Reports the first problem to everyone, and the addresses only to administrators.
-    fn all_failed(&self, problems: &[(usize, String)]) -> FetchError {
-        let first = problems.first().map_or("", |(_, problem)| problem);
-        let each = problems.iter().map(|(index, problem)| {
+    fn all_failed(&self, problems: &[(usize, Cause, String)]) -> FetchError {
+        let first = problems.first();
+        let (cause, first) = first.map_or((Cause::Unclassified, ""), |(_, cause, it)| (*cause, it));
+        let each = problems.iter().map(|(index, _, problem)| {
             let address = self.addresses[*index].origin().ascii_serialization();
-            let (cause, _fix) = problem.split_once(';').unwrap_or((problem, ""));
-            format!("{address}: {cause}")
+            format!("{address}: {problem}")
         });
-        FetchError::unavailable(format!("Vault is unavailable: {first}"))
+        FetchError::unavailable(cause, format!("Vault is unavailable: {first}"))
             .with_detail(each.collect::<Vec<_>>().join("; "))
     }
 

@@ -97,8 +97,7 @@ impl Session {
             };
             self.was_rejected = true;
             error.message += &format!(
-                " (to avoid a lockout, logins pause for {text} or until you change the source \
-                 with `waxseal source update`)"
+                " (to avoid a lockout, logins pause for {text} or until the source is updated)"
             );
         }
         self.failure = Some((error.clone(), now + pause));

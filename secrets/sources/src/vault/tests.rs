@@ -155,8 +155,8 @@ async fn unusable_responses_are_rejected_without_being_repeated() {
     let oversized = "a".repeat(MAX_RESPONSE_BYTES);
     let store_problems = [
         (format!("{MARKER}\r\n\r\n"), "not HTTP"),
-        (reply(200, format!("<p>{MARKER}")), "not a JSON object"),
-        (reply(403, MARKER), "not a JSON object"),
+        (reply(200, format!("<p>{MARKER}")), "not in Vault's format"),
+        (reply(403, MARKER), "not in Vault's format"),
         (reply(200, json!({ "data": MARKER })), "expected format"),
         (kv(Value::Null), "expected format"),
         (rejection(503, "Vault is sealed"), "it is sealed"),
@@ -194,6 +194,58 @@ async fn unusable_responses_are_rejected_without_being_repeated() {
 }
 
 #[tokio::test]
+async fn a_cause_is_named_only_if_vault_states_it() {
+    let gateway = |status, text: &str| reply(status, json!({ "message": text }));
+    let cidr = "source address unauthorized through CIDR restrictions on the secret ID";
+    let keys = "error verifying token signature: fetching keys: get keys failed";
+    let standby = "local node not active but active cluster node not found";
+    for (is_login, response, cause) in [
+        (
+            true,
+            gateway(403, "Signature expired"),
+            Cause::UnexpectedResponse,
+        ),
+        (
+            true,
+            rejection(403, "permission denied"),
+            Cause::LoginDenied,
+        ),
+        (true, rejection(400, keys), Cause::LoginDenied),
+        (true, rejection(400, cidr), Cause::AddressNotAllowed),
+        (
+            true,
+            rejection(400, "invalid expiration time (exp) claim"),
+            Cause::ClockSkew,
+        ),
+        (true, rejection(500, standby), Cause::NoActiveServer),
+        (
+            false,
+            reply(503, "<p>The backend is sealed"),
+            Cause::UnexpectedResponse,
+        ),
+        (false, gateway(404, "no route"), Cause::UnexpectedResponse),
+        (
+            false,
+            rejection(500, "internal error"),
+            Cause::UnknownRefusal,
+        ),
+        (false, rejection(403, "invalid token"), Cause::TokenRejected),
+        (
+            false,
+            rejection(403, "permission denied"),
+            Cause::PathDenied,
+        ),
+    ] {
+        let (mock, vault) = start(|_| {}).await;
+        let status = format!("status {}", &response[9..12]);
+        mock.script(move |seen| (is_login || seen.is_read()).then(|| response.clone()));
+        let error = fails(read(&vault).await, &status);
+        assert_eq!(error.cause, cause, "{error}");
+        assert!(!error.message.contains(';'), "advice in {error}");
+    }
+}
+
+#[tokio::test]
 async fn only_static_roles_are_read_from_a_database_mount() {
     let (mock, vault) = start(|_| {}).await;
     mock.script(|seen| seen.is_lookup().then(|| mount("cubbyhole", Value::Null)));
@@ -206,7 +258,7 @@ async fn only_static_roles_are_read_from_a_database_mount() {
             _ => Some(rejection(400, "unknown role")),
         }
     });
-    fails(read_as(&vault, "creds/db", "shop").await, "without a path");
+    fails(read_as(&vault, "creds/db", "shop").await, "is a path");
     fails(read_as(&vault, "other", "shop").await, "no static database");
     let fields = read_as(&vault, "db", "shop").await.unwrap();
     fails(fields.value("last_vault_rotation"), "doesn't exist");
@@ -256,7 +308,7 @@ async fn a_denial_causes_one_login_but_denied_paths_do_not_each_cause_one() {
     assert_eq!((read_concurrently(&vault).await, mock.logins()), (20, 2));
     mock.script(|seen| seen.is_read().then(|| rejection(403, "permission denied")));
     for _ in 0..5 {
-        assert!(!fails(read(&vault).await, "lets subject 'shop'").is_unavailable);
+        assert!(!fails(read(&vault).await, "for subject 'shop'").is_unavailable);
     }
     assert_eq!(mock.logins(), 3);
     // A token that Vault calls invalid is replaced even now, and any other after the pause.
@@ -356,7 +408,7 @@ async fn the_certificate_must_match_the_ca_and_the_address() {
     // This is what `openssl req -x509` creates.
     check_certificate(
         rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained),
-        "--ca-cert",
+        "can't be verified",
     )
     .await;
 }

@@ -96,7 +96,7 @@ fn start_manager(scene: &Scene, key: &str) -> Result<Waxseal> {
 
 fn add_bound_source(scene: &Scene, node: &Waxseal, pebble: &Pebble) -> Result<()> {
     let add = format!("{} --dns-program dns --dns-wait 1s", pebble.add_source);
-    rejects(&node.cli, &add, "add --eab-id and --eab-key-file")?;
+    rejects(&node.cli, &add, "with --eab-id ID --eab-key-file")?;
     let with_key = |key: &str| {
         let file = write(scene, "binding.key", &format!("{key}\n"))?;
         anyhow::Ok(format!("{add} --eab-id customer --eab-key-file {file}"))

@@ -189,7 +189,7 @@ fn an_external_ca_that_does_not_respond_is_reported() -> Result<()> {
             json!([{"Protocol": "cfssl", "URL": url, "CACert": root}]),
         )?;
         manager.cli.ok_line("node renew --detach worker")?;
-        let step = "fix the external CA";
+        let step = "make sure that the external CA is running";
         let found = doctor.finds(Code::ExternalCaFailing, Warning, "cluster", step)?;
         // A certificate that can't be renewed counts in a forecast.
         let later = Doctor::with(&manager, "--at 100d").run()?.findings;
