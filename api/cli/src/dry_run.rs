@@ -38,7 +38,7 @@ pub(crate) fn would<T: AsRef<str>>(
 pub(crate) async fn warn_about_coverage(client: &Client) {
     let reason = match client.coverage().await {
         Coverage::Complete => return,
-        Coverage::Partial => "the changes are too many to check together",
+        Coverage::Partial => "there are too many changes to check together",
         Coverage::Unsupported => "only a Waxseal 0.6 or later daemon can check a dry run",
     };
     output::note(format!(

@@ -293,7 +293,7 @@ impl Client {
         Err(error)
     }
 
-    /// Has the daemon try a request. Returns `None` if it has no dry runs.
+    /// Has the daemon try a request. Returns `None` if the daemon doesn't support dry runs.
     async fn try_step(
         &self,
         journal: &Mutex<Journal>,

@@ -17,7 +17,7 @@ pub enum Coverage {
     Complete,
     /// Every change was tried, but there were too many to try them all together.
     Partial,
-    /// The daemon has no dry runs. Changes aren't sent, and their response is `null`.
+    /// The daemon doesn't support dry runs. Changes aren't sent, and their response is `null`.
     Unsupported,
 }
 

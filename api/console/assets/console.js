@@ -27,8 +27,8 @@ let updatedAt = Date.now();
 // This runs before the first paint, so the page doesn't flash in the other theme.
 if (localStorage.theme) root.dataset.theme = localStorage.theme;
 
-// Returns what a node stands for. An update never turns a node into one with another key, so a link
-// keeps its target, and a row keeps its object.
+// Returns the key that identifies a DOM node. An update reuses a node only if the key matches, so a
+// link keeps its target, and a row keeps showing the same object.
 function keyOf(node) {
   const ids = ["data-id", "id", "name", "rel", "href"].map((name) => node.getAttribute?.(name));
   return `${node.nodeName} ${ids.find(Boolean) ?? node.classList?.[0]}`;

@@ -35,7 +35,7 @@ pub(crate) enum MemberError {
     UnlockKey(#[from] FetchKeyError),
     #[error(transparent)]
     Address(#[from] AddressError),
-    #[error("the interface that it should use has no address")]
+    #[error("the network interface that this node should use has no address")]
     NoAddress,
     /// The log from an earlier membership can't be removed.
     #[error("cannot remove {}", path.display())]
@@ -198,7 +198,7 @@ impl MemberError {
     }
 }
 
-/// The hint for a command that names a manager which this node can't use.
+/// The hint to show when this node can't use the manager that a command specifies.
 pub(crate) const CHECK_ADDRESS: &str =
     "check that a manager in this cluster is running and unlocked at that address";
 

@@ -99,7 +99,7 @@ impl Guard {
         }
         let (method, path) = (request.method(), unversioned(request.uri().path()));
         if !self.policy.has_dry_run(method, path) {
-            let text = format!("{method} {path} has no dry run");
+            let text = format!("{method} {path} doesn't support dry runs");
             return Err(ApiError::bad_request(text));
         }
         Ok(self.respond(peer, backend, request).await)

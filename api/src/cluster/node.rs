@@ -241,8 +241,8 @@ pub struct Unlocked {
     pub from: String,
 }
 
-/// Returns the problem that an engine's authorization plugins don't protect the cluster, if it has
-/// any.
+/// Returns a problem if the engine has authorization plugins, because they don't protect the
+/// cluster.
 pub fn authorization_problem(plugins: &[String]) -> Option<Problem> {
     (!plugins.is_empty()).then(|| {
         Cause::EngineAuthorizationBypassed.problem(format!(

@@ -149,7 +149,7 @@ fn start(state: &State, node: &Node) -> String {
         // A node that can't finish its promotion loses its session.
         None if node.spec().desired_role() == NodeRole::Manager => format!(
             "start {name}; if it is running, run waxseal status on it, because it hasn't finished \
-             its promotion; demoting it makes it a worker again"
+             its promotion; to make it a worker again, demote it"
         ),
         None => format!("start {name}"),
     }

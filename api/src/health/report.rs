@@ -43,8 +43,8 @@ pub fn encode_problem(problem: &Problem) -> Option<NodeProblem> {
     })
 }
 
-/// Returns the finding for a problem that a node reported, unless nodes may not report its code.
-/// A node chooses what it reports, so the finding keeps its code's usual command.
+/// Returns the finding for a problem that a node reported, or `None` if nodes aren't allowed to
+/// report that code. The node controls its report, so the finding keeps the code's usual command.
 pub(super) fn decode_problem(name: &str, problem: &NodeProblem) -> Option<Finding> {
     let code = Code::from_name(&problem.code);
     let mut found = finding(code, format!("node {name} reports: {}", problem.message));
@@ -58,8 +58,8 @@ pub(super) fn decode_problem(name: &str, problem: &NodeProblem) -> Option<Findin
     catalog::is_about_reporter(code).then_some(found)
 }
 
-/// Rejects the promotion of a worker that knows it couldn't become a manager. It would lose its
-/// session, and with it its tasks.
+/// Rejects a promotion if the worker has reported that it can't become a manager. Otherwise, the
+/// worker would lose its session and its tasks.
 pub(crate) async fn check_promotion(store: &dyn Store, node: &Node) -> Result<(), ClusterError> {
     let deadline = Instant::now() + REPORT_DELAY;
     loop {

@@ -11,7 +11,7 @@ use crate::Concealed;
 pub struct DryRunRequest {
     /// Up to 100 changes that are tried first, so that `request` sees their effects.
     pub earlier: Vec<DryRunStep>,
-    /// A GET route that has no dry run responds as usual, without the earlier changes.
+    /// A GET route that doesn't support dry runs responds as usual, without the earlier changes.
     pub request: DryRunStep,
 }
 
@@ -19,8 +19,8 @@ impl DryRunRequest {
     /// A dry run has its own route, because an older daemon would ignore a parameter or a header
     /// and make the change.
     pub const ROUTE: &str = "/waxseal/v1/dry-run";
-    /// A header in every response from [`Self::ROUTE`], which tells a missing object from a missing
-    /// route.
+    /// A header in every response from [`Self::ROUTE`]. It lets a client distinguish a missing
+    /// object from a missing route.
     pub const HEADER: &str = "waxseal-dry-run";
     /// The daemon repeats the earlier changes for each request, so their number is limited.
     pub const MAX_EARLIER: usize = 100;

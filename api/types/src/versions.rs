@@ -225,7 +225,7 @@ pub struct TaskVersion {
 }
 
 impl TaskVersion {
-    /// Returns how far the task is with the `current` version.
+    /// Returns the task's progress toward the `current` version.
     pub fn progress(&self, current: u64) -> Progress {
         if self.pending {
             Progress::Updating
@@ -248,7 +248,7 @@ impl TaskVersion {
     }
 }
 
-/// How far a task, or a whole rollout, is with the current version.
+/// The progress of a task, or of a whole rollout, toward the current version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Progress {
     /// The version won't be used until an operator acts.
@@ -318,7 +318,7 @@ pub struct Rollout {
 }
 
 impl Rollout {
-    /// Returns how far the tasks are as a whole.
+    /// Returns the overall progress of the tasks.
     pub fn progress(&self) -> Progress {
         if self.blocked_tasks > 0 {
             Progress::Blocked

@@ -187,7 +187,7 @@ async fn step(context: &GateContext, docker: &DockerSocket) -> Result<StepOutcom
             let text = if is_manager {
                 "this host's Docker Engine is a manager of another swarm"
             } else {
-                "this host's Docker Engine is already a swarm worker on its own"
+                "this host's Docker Engine is already a swarm worker, separately from this node"
             };
             let failure = EngineFailure::OtherSwarm {
                 socket: docker.path().display().to_string(),
@@ -299,7 +299,7 @@ fn unavailable(text: impl Into<String>) -> Problem {
     Cause::Engine(EngineFailure::Unavailable).problem(text)
 }
 
-/// Returns the problem of an engine that has `live-restore` turned on.
+/// Returns the problem to report when an engine has `live-restore` turned on.
 pub fn live_restore_problem() -> Problem {
     Cause::Engine(EngineFailure::LiveRestore).problem(
         "this host's Docker Engine can't join a cluster, or restart as a member, while \

@@ -31,7 +31,7 @@ pub enum EncryptionFault<'a> {
     Incompatible(Vec<&'a Node>),
 }
 
-/// How close an engine that can't encrypt is to a network's traffic.
+/// Whether an engine that can't encrypt actually handles a network's traffic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Exposure {
     /// The node is down or drained, so it wouldn't use the network anyway.
@@ -110,7 +110,8 @@ impl State {
     }
 
     /// Returns true if a node must not join the routing mesh, because it would forward requests in
-    /// cleartext. Such engines can only reach each other, so they stay while any of them has a task.
+    /// cleartext. Such engines can reach only each other, so they all stay in the mesh while any of
+    /// them has a task that uses it.
     pub fn withholds_ingress(&self, node: &Node) -> bool {
         self.ingress_network().is_some_and(|ingress| {
             self.would_send_cleartext(ingress, node)

@@ -21,7 +21,7 @@ pub enum Cause {
     },
     /// A takeover, or the way back, keeps the node from running.
     Takeover,
-    /// The manager is locked. It was one of this many when it last ran.
+    /// The manager is locked. `managers` is the number of managers when it last ran.
     Locked {
         managers: usize,
     },

@@ -150,7 +150,7 @@ impl VersionHistory {
         self.saved_at.or(self.decided_at)
     }
 
-    /// Returns when the current data last became different. Returns `None` if a rollback restored
+    /// Returns when the data last changed. Returns `None` if a rollback restored
     /// it below feature level 19, which didn't record the time.
     pub fn data_changed_at(&self) -> Option<Timestamp> {
         let was_never_replaced =

@@ -218,14 +218,14 @@ async fn revoke(client: &Client, args: RevokeArgs) -> Result<(), Failure> {
     Ok(())
 }
 
-/// `result` is `None` if the daemon has no dry runs.
+/// `result` is `None` if the daemon doesn't support dry runs.
 fn preview_revocation(request: &RevokeRequest, result: Option<Revocation>) -> Vec<String> {
     let revoke = |serial| format!("revoke certificate {serial}");
     match result {
         None if request.node.is_empty() => request.serials.iter().map(revoke).collect(),
         None => vec![format!("revoke the certificates of node {}", request.node)],
         Some(result) if result.revoked.is_empty() => {
-            vec!["revoke no recorded certificates".to_owned()]
+            vec!["not revoke any recorded certificates".to_owned()]
         }
         Some(result) => {
             let cut_off =

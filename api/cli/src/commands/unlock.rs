@@ -26,8 +26,8 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Unlock a manager with the cluster's unlock key
 ///
-/// The key, or a share of it, is read from a hidden prompt or from standard input. You can't pass it as an argument,
-/// because every user on the host can see command lines.
+/// The key, or a share of it, is read from a hidden prompt or from standard input. You can't pass
+/// it as an argument, because every user on the host can see command lines.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example: ssh vault cat swarm-key | waxseal unlock
 
@@ -92,7 +92,8 @@ pub(crate) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
         ("unlock key", EntryKind::UnlockKey)
     };
     let input = KeyFile::from_stdin(what)?;
-    // The prefix shows what was entered, so the flag matters only if the input has both or neither.
+    // An entry's prefix identifies it as a key or a share, so `--share` matters only if the input
+    // contains both kinds or neither.
     let mut kinds = [kind, EntryKind::UnlockKey, EntryKind::Share].into_iter();
     let kind = kinds.find(|kind| input.contains(*kind)).unwrap_or(kind);
     let entries = input.entries(kind)?;

@@ -1,7 +1,7 @@
 //! The building blocks of pages. Templates escape every value, so nothing here outputs raw text.
 //!
-//! An element that others like it can push aside has a `data-id`. An update matches elements by
-//! that ID, so the focus and the selection stay with the same object.
+//! An element has a `data-id` if similar elements can be inserted before it. An update matches
+//! elements by that ID, so the focus and the selection stay with the same object.
 
 pub(crate) mod dates;
 pub(crate) mod layout;

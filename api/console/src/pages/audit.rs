@@ -111,7 +111,7 @@ fn warnings(cx: &Context, search: &Search) -> Markup {
         @if cx.param("denied") == "true" && is_filtered && misses_denials(field(cx)) {
             (Tone::Warn.notice("This search can miss denials", html! {
                 p {
-                    "A denial names a request instead of an object. "
+                    "Denials are recorded by request, not by object name. "
                     a href=(cx.link_with(&[("q", ""), ("before", "")])) { "Show all denials" } "."
                 }
             }))
@@ -131,7 +131,7 @@ fn warnings(cx: &Context, search: &Search) -> Markup {
         }
         @if search.exceeds_log {
             (Tone::Warn.notice("The log doesn't go back that far", html! {
-                p { "It no longer has its oldest records." }
+                p { "The oldest records have been deleted." }
             }))
         }
         @if found.before.is_some() && found.records.len() < PAGE_ROWS {

@@ -235,7 +235,7 @@ fn warnings(cx: &Context, root: &RootStatus, identity: &IdentityStatus) -> Marku
     let is_new = |it: &&Warning| cx.findings_where(|found| found.code == it.code).is_empty();
     html! {
         @for warning in &root.warnings {
-            (Tone::Warn.notice("The CA for nodes has a risk", sentence(warning)))
+            (Tone::Warn.notice("The CA for nodes needs attention", sentence(warning)))
         }
         @for warning in identity.warnings.iter().filter(is_new) {
             (Tone::Warn.notice("Service identities need attention", sentence(&warning.message)))

@@ -11,7 +11,7 @@ use crate::{
     html::{capitalized, dates, link, note},
 };
 
-/// Maximum number of expired certificates shown, and of those that are still valid.
+/// Maximum number of certificates shown. It applies separately to expired and valid certificates.
 const MAX_SHOWN: usize = 5;
 
 #[derive(Debug, Default)]

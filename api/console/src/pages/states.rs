@@ -109,7 +109,7 @@ fn undiagnosed(cx: &Context, title: &str) -> Response {
 fn with_findings(cx: &Context, cause: Option<&Finding>, (status, mut page): Response) -> Response {
     let others = cx.findings_where(|finding| Some(finding) != cause);
     let title = match cx.diagnosis.coverage {
-        Coverage::LocalState => "Findings from what this manager last knew",
+        Coverage::LocalState => "Findings from this manager's last known state",
         Coverage::Cluster | Coverage::Node => "Findings",
     };
     if !others.is_empty() {

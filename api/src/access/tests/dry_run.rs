@@ -30,7 +30,7 @@ async fn a_route_with_other_effects_has_no_dry_run() {
         &["GET /swarm/unlockkey", "GET /swarm"],
     ] {
         let reply = try_all(&admin, requests).await;
-        assert!(reply.text.contains("has no dry run"), "{}", reply.text);
+        assert!(reply.text.contains("support dry runs"), "{}", reply.text);
     }
     let reply = try_all(&admin, &["GET /swarm"; 102]).await;
     assert!(reply.text.contains("at most 100"), "{}", reply.text);

@@ -71,7 +71,7 @@ pub(super) fn engine(failure: &EngineFailure) -> Vec<String> {
         }
         EngineFailure::PreviousAddress { socket } => {
             steps![format!(
-                "restart the engine, or to make it join again immediately, {}",
+                "restart the engine; alternatively, to make it join again immediately, {}",
                 leave(socket)
             )]
         }
@@ -144,7 +144,7 @@ fn store_key(store: &KeyStore) -> String {
             "wait for the daemon to store the current key with its save command".to_owned()
         }
         KeyStore::File { path } => format!(
-            "wait for the daemon to update the file if it contains only keys; otherwise, run {}",
+            "if the file contains only keys, wait for the daemon to update it; otherwise, run {}",
             write_key(path)
         ),
         KeyStore::Credential { name } => format!(

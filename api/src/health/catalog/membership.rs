@@ -126,8 +126,8 @@ pub fn repair(failure: StartFailure) -> Option<&'static str> {
             "mount the disk if it isn't mounted, or restore the directory, then restart the daemon"
         }
         StartFailure::LostKeyFile => {
-            "restore the file from a backup, which can be older than the log as long as the unlock \
-             key hasn't changed since, then restart the daemon"
+            "restore the file from a backup, then restart the daemon; the backup can be older than \
+             the log if the unlock key hasn't changed since the backup was created"
         }
         StartFailure::LostRoot => {
             "restore the file by copying it from another node in the swarm, then restart the daemon"
@@ -138,15 +138,15 @@ pub fn repair(failure: StartFailure) -> Option<&'static str> {
         }
         StartFailure::LostFile => "restore the lost files from a backup, then restart the daemon",
         StartFailure::CorruptLog => {
-            "restore the directory from a backup, or add --recover-log to the daemon's flags for \
-             one start, which opens the intact part of the log and reports its last entry"
+            "restore the directory from a backup, or start the daemon once with --recover-log, \
+             which opens the intact part of the log and reports its last entry"
         }
         StartFailure::ForeignLog => {
             "restore the directory that matches this node's key file, then restart the daemon"
         }
         StartFailure::UnknownSegmentKey => {
             "restore the key file and the log from the same backup; alternatively, if the daemon \
-             stopped during a key rotation, add --recover-log to its flags for one start"
+             stopped during a key rotation, start it once with --recover-log"
         }
         StartFailure::UnknownKey => {
             "restore the key file and the log from the same backup, then restart the daemon"
@@ -165,8 +165,8 @@ pub fn repair(failure: StartFailure) -> Option<&'static str> {
         }
         StartFailure::NotReachable => {
             "make sure that no firewall blocks this node's address and port, or advertise an \
-             address that the other managers can reach: pass --advertise-addr when you join, or to \
-             waxseal node address on a node that has already joined"
+             address that the other managers can reach: pass --advertise-addr when you join, or if \
+             the node has already joined, pass that flag to waxseal node address"
         }
         StartFailure::Other => return None,
     })
@@ -191,8 +191,9 @@ pub(super) fn link(attempt: Attempt, obstacle: &Obstacle, is_manager: bool) -> V
         }
         Obstacle::NeedsCertificate => steps!["wait while this node gets a new certificate"],
         Obstacle::Rejected | Obstacle::UntrustedIssuer if is_manager => steps![
-            "run waxseal swarm leave --force on this node, then the waxseal swarm join command \
-             that waxseal swarm join-token ROLE prints on a manager; the managers reject this node"
+            "run waxseal swarm leave --force on this node, because the managers reject this node; \
+             then run waxseal swarm join-token ROLE on a manager, and run the printed command on \
+             this node"
         ],
         Obstacle::Rejected => steps![
             "if the cluster was restored or recovered, don't leave it, because this node's tasks \
@@ -202,7 +203,8 @@ pub(super) fn link(attempt: Attempt, obstacle: &Obstacle, is_manager: bool) -> V
              join-token ROLE on a manager, and run the printed command on this node",
         ],
         Obstacle::Untrusted if is_manager => steps![
-            "start the other managers, because this node may only be able to reach an outdated one",
+            "start the other managers, because the only manager that this node can reach may be \
+             outdated",
             // This manager may have the only current data, so the steps must not suggest leaving.
             "if another manager has a leader but this one still can't rejoin, run waxseal doctor \
              there to see how to replace this manager",
@@ -218,8 +220,8 @@ pub(super) fn link(attempt: Attempt, obstacle: &Obstacle, is_manager: bool) -> V
              don't restart its tasks, because they may have the only copy of a secret"
         ],
         Obstacle::IdentityInUse => steps![
-            "if this host is a copy of another node, run waxseal swarm leave --force here, and join \
-             it again; otherwise, shut down the copy"
+            "if this host is a copy of another node, run waxseal swarm leave --force here, and \
+             join this host again; otherwise, shut down the copy"
         ],
         Obstacle::CannotRejoin => steps![
             CHECK_CLOCK,

@@ -130,7 +130,7 @@ pub(super) fn entry(code: Code) -> Entry {
             "run waxseal unlock on that manager; after a power failure, unlock a majority of the \
              managers"),
         Code::NoQuorum => (Critical, Public, "manager ls", "This manager can't find a leader",
-            "if another manager still works, use it, and repair this one's network; otherwise, \
+            "if another manager still works, use it, and repair this manager's network; otherwise, \
              start and unlock a majority of the managers"),
         Code::CheckIncomplete => (Critical, Public, "manager ls", "Some checks couldn't run",
             "check again; if the leader still doesn't respond, repair the network between the \
@@ -382,8 +382,9 @@ pub(super) fn entry(code: Code) -> Entry {
              shares"),
         Code::UnlockKeyOutdated => (Warning, Admin, "manager ls",
             "A manager has an old unlock key",
-            "start or unlock that manager, and keep the previous key until then, because you may need it; if it is already \
-             running, free up space on its disk, or repair the disk"),
+            "start or unlock that manager, and keep the previous key until then, because you may \
+             need it; if the manager is already running, free up space on its disk, or repair the \
+             disk"),
         Code::UnlockKeyNotSaved => (Warning, Admin, "", "A manager couldn't save the unlock key",
             "repair that manager's key file or save command; waxseal status on that manager shows \
              the error"),
@@ -442,7 +443,7 @@ pub(super) fn entry(code: Code) -> Entry {
             "set up unattended unlock, or run waxseal identity update --lifetime 96h to cover a \
              weekend"),
         Code::SecretRefreshFailing => (Warning, Public, "secret ls", "Secrets can't be refreshed",
-            "follow the fix for the finding's cause, and then run waxseal secret refresh"),
+            "fix the cause that the finding reports, and then run waxseal secret refresh"),
         Code::SourceProgramMissing => (Warning, Admin, "source ls",
             "A manager has no program for a source",
             "add the source to secret-commands in that manager's daemon.json, and reload its \

@@ -28,7 +28,7 @@ pub(crate) fn encryption_finding(
     };
     let found = match fault {
         EncryptionFault::Driver(driver) => {
-            let text = format!("the {driver} driver doesn't encrypt the traffic of network {name}");
+            let text = format!("the {driver} driver doesn't encrypt traffic on network {name}");
             finding(Code::NetworkEncryptionUnsupported, text)
                 .fix("to encrypt it, use a network with --driver overlay instead")
         }
@@ -39,9 +39,9 @@ pub(crate) fn encryption_finding(
         } => {
             let nodes = labels(nodes);
             let effect = match exposure {
-                Exposure::Cleartext => "the tasks that already run there send cleartext",
+                Exposure::Cleartext => "the tasks that are already running there send cleartext",
                 _ if network.spec().ingress => "the routing mesh can't be used there",
-                _ => "its tasks can't run there",
+                _ => "tasks that use the network can't run there",
             };
             let text = format!(
                 "Docker Engine on {nodes} doesn't encrypt network {name} on data path port {port}, \
@@ -58,7 +58,7 @@ pub(crate) fn encryption_finding(
         EncryptionFault::Incompatible(nodes) => {
             let nodes = labels(nodes);
             let text = format!(
-                "the encrypted traffic of network {name} can't pass between Docker Engine on \
+                "encrypted traffic on network {name} can't pass between Docker Engine on \
                  {nodes} and the other engines"
             );
             finding(Code::NetworkEncryptionIncompatible, text).fix(format!(

@@ -201,7 +201,8 @@ fn managers(cause: &Cause) -> Option<Vec<String>> {
                  and join the others again"
             ),
             format!(
-                "to discard them, run waxseal swarm leave --force on {manager}, and join it again"
+                "to discard those changes, run waxseal swarm leave --force on {manager}, and join \
+                 it again"
             ),
         ],
         Cause::LogDiskFails => steps!["repair the disk"],
@@ -232,8 +233,8 @@ fn managers(cause: &Cause) -> Option<Vec<String>> {
                  that node here, and join it again"
             ),
             format!(
-                "to keep the swarm on {name}, run waxseal swarm leave --force on the managers here, \
-                 and join them to it"
+                "to keep the swarm on {name}, run waxseal swarm leave --force on this swarm's \
+                 managers, and join them to the swarm on {name}"
             ),
         ],
         Cause::DemotionWaiting { node_id } => steps![

@@ -101,10 +101,11 @@ fn for_state(local: &LocalNode, group: Option<&ManagerGroup>) -> Vec<String> {
              in the warning, and join again",
         ],
         LocalNodeState::Active if group.is_some_and(|group| group.leader.is_none()) => steps![
-            "run waxseal status on another manager, because only this one may be cut off; if that \
-             manager has a leader, use it, and repair this one's network",
-            "otherwise, start the other managers, unlock any that are locked, and check the network; more \
-             than half of the managers must be online and able to reach each other",
+            "run waxseal status on another manager, because this manager may be cut off while the \
+             others still work; if the other manager has a leader, use it, and repair this \
+             manager's network",
+            "otherwise, start the other managers, unlock any that are locked, and check the \
+             network; more than half of the managers must be online and able to reach each other",
             "if the other managers' addresses changed, run waxseal manager peer HOST:PORT with \
              one of the new addresses",
             "if the other managers are permanently lost, run waxseal swarm init \

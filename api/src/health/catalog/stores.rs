@@ -44,8 +44,8 @@ pub(crate) fn source_fix(cause: Cause, settings: SourceSettings<'_>) -> String {
             "make sure that the server is running, and that the managers can reach it at the \
              scheme, host, and port in {shown}"),
         Cause::UntrustedCertificate => &format!(
-            "{update} --ca-cert FILE, where FILE has the CA that signed the server's certificate, \
-             or that certificate if it is self-signed"),
+            "{update} --ca-cert FILE, where FILE contains the certificate of the CA that signed \
+             the server's certificate, or the server's own certificate if it is self-signed"),
         Cause::WrongServerName => &format!(
             "give the server a certificate for the address in {shown}, or use an address that its \
              certificate lists"),
@@ -60,9 +60,8 @@ pub(crate) fn source_fix(cause: Cause, settings: SourceSettings<'_>) -> String {
              client certificate"),
         Cause::NeedsTls => &format!("{update} --vault https://HOST:PORT"),
         Cause::UnexpectedResponse => &format!(
-            "Waxseal can't tell why, so read the log of the server or proxy at the address in \
-             {shown}"),
-        Cause::UnknownRefusal => "Waxseal can't tell why, so read the server's log",
+            "to find the cause, read the log of the server or proxy at the address in {shown}"),
+        Cause::UnknownRefusal => "to find the cause, read the server's log",
 
         Cause::Sealed => "unseal Vault with vault operator unseal",
         Cause::NoActiveServer =>
@@ -71,8 +70,8 @@ pub(crate) fn source_fix(cause: Cause, settings: SourceSettings<'_>) -> String {
             "{update} --vault URL, with one --vault for each Vault server's api_addr"),
         Cause::CatchingUp | Cause::Interrupted => "try again in a moment",
         Cause::RateLimited => &format!(
-            "raise the rate limit of Vault or its proxy, or to read less often, {update} --refresh \
-             DURATION"),
+            "raise the rate limit of Vault or its proxy, or if you can read less often, {update} \
+             --refresh DURATION"),
         Cause::OlderValue => &format!(
             "if you restored Vault from a snapshot, run waxseal secret refresh --accept-older \
              {selection}, and otherwise wait for its servers to catch up"),
@@ -101,12 +100,12 @@ pub(crate) fn source_fix(cause: Cause, settings: SourceSettings<'_>) -> String {
         Cause::ClockSkew =>
             "correct the clock on the managers or on the server, whichever is wrong",
         Cause::LoginDenied => &format!(
-            "Waxseal can't tell why, so compare the auth mount, namespace, and role in {shown} \
-             with vault auth list, check the role's token_bound_cidrs, and look for a lockout with \
-             vault read sys/locked-users"),
+            "to find the cause, compare the auth mount, namespace, and role in {shown} with the \
+             output of vault auth list, check the role's token_bound_cidrs, and look for a lockout \
+             with vault read sys/locked-users"),
         Cause::NoToken => "use an auth method that doesn't require multi-factor authentication",
         Cause::TokenRejected => &format!(
-            "Waxseal can't tell why, so check the token settings of Vault's role, and that the \
+            "to find the cause, check the Vault role's token settings, and make sure that the \
              addresses in {shown} belong to one Vault cluster"),
 
         Cause::MountDenied => &format!(
@@ -116,14 +115,14 @@ pub(crate) fn source_fix(cause: Cause, settings: SourceSettings<'_>) -> String {
             "{update} --mount PATH, with the path of a KV or database engine from vault secrets \
              list"),
         Cause::PathDenied =>
-            "if the secret's ref option is right, add the read capability for that path to a \
-             policy of Vault's role",
+            "if the secret's ref option is right, add the read capability for that path to one of \
+             the Vault role's policies",
         Cause::InvalidReference =>
             "set the secret's ref option to a path below the source's mount, such as shop/db, or \
              for a database engine, to a static role's name",
         Cause::MissingPath =>
-            "write the value with vault kv put, or correct the secret's ref option, which omits \
-             the mount and data/",
+            "write the value with vault kv put, or correct the secret's ref option, which must \
+             not include the mount or the data/ prefix",
         Cause::Deleted => "restore it with vault kv undelete, or write a new version",
         Cause::Destroyed => "write a new version with vault kv put",
         Cause::Leased => "use a KV secret or a static database role",
@@ -133,11 +132,11 @@ pub(crate) fn source_fix(cause: Cause, settings: SourceSettings<'_>) -> String {
         Cause::DatabaseRoleNotAllowed => "add the role to the connection's allowed_roles",
 
         Cause::MissingField => "add the field in Vault, or correct the secret's field option",
-        Cause::AmbiguousField => "choose one with the secret's field option",
-        Cause::NotAString => "store it as a JSON string",
+        Cause::AmbiguousField => "choose a field with the secret's field option",
+        Cause::NotAString => "store the field's value as a JSON string",
         Cause::EmptyValue => "store a value there, or correct the secret's ref and field options",
-        Cause::TooLarge => "store less data there",
-        Cause::HeldBack => "fix that secret, or remove it from its services",
+        Cause::TooLarge => "store a smaller value in the source",
+        Cause::HeldBack => "fix the other secret, or remove it from the services that use it",
 
         Cause::MissingProgram =>
             "add the program to secret-commands in every manager's daemon.json, and reload the \
@@ -147,7 +146,7 @@ pub(crate) fn source_fix(cause: Cause, settings: SourceSettings<'_>) -> String {
         Cause::ProgramNotStarted =>
             "make sure that the program exists on every manager, and that this user can run it",
         Cause::ProgramTimedOut | Cause::ProgramFailed =>
-            "Waxseal can't tell why, so read the program's error output, which waxseal secret \
+            "to find the cause, read the program's error output, which waxseal secret \
              create and waxseal secret refresh show to administrators",
 
         Cause::WrongDirectory => "add a source with the directory URL that the CA documents",
@@ -196,8 +195,7 @@ pub(crate) fn signer_fix(cause: signer_trouble::Cause) -> &'static str {
              that it signs with"
         }
         Cause::UnexpectedResponse => {
-            "Waxseal can't tell why, so read the log of the external CA and of any proxy in front \
-             of it"
+            "to find the cause, read the log of the external CA and of any proxy in front of it"
         }
     }
 }

@@ -78,7 +78,8 @@ impl CertificateError {
         }
     }
 
-    /// Returns the message for a member, which doesn't have to match Docker's like a join's does.
+    /// Returns the message for a node that has already joined. Unlike a join error, it doesn't have
+    /// to match Docker's message.
     pub(crate) fn text(&self) -> String {
         match self {
             CertificateError::Refused(status) | CertificateError::Unavailable(status) => {

@@ -291,7 +291,7 @@ pub(super) fn error(message: &str) -> FetchError {
     FetchError::new(Cause::Unclassified, message)
 }
 
-/// Returns an error that the next attempt may not have.
+/// Returns a temporary error, which means that the next attempt may succeed.
 pub(super) fn interrupted(message: &str) -> FetchError {
     FetchError::new(Cause::Interrupted, message)
 }

@@ -83,7 +83,7 @@ pub(super) async fn warn_about_deleted_records(
 ) -> Result<(), Failure> {
     if !client.audit_goes_back_to(&since.rfc3339()).await? {
         output::note(format!(
-            "warning: the log doesn't go back to {}, because it no longer has its first {}",
+            "warning: the log doesn't go back to {}, because it no longer contains the first {}",
             since.rfc3339(),
             counted(client.audit_status().await?.first, "record")
         ));

@@ -282,7 +282,10 @@ async fn update(client: &Client, args: UpdateArgs) -> Result<(), Failure> {
 fn preview_update(old: &IdentityStatus, request: IdentityUpdateRequest) -> Vec<String> {
     let domain = request.trust_domain.map(|new| match &old.trust_domain {
         same if *same == new => format!("keep the trust domain {same} and its root"),
-        old => format!("change the trust domain from {old} to {new}, and replace a generated root"),
+        old => format!(
+            "change the trust domain from {old} to {new}, and replace the root if Waxseal \
+             generated it"
+        ),
     });
     let set_lifetime = |what, secs| format!("set the lifetime of {what} to {}", lifetime(secs));
     let settings = [

@@ -206,7 +206,7 @@ pub(super) async fn approve(client: &Client, args: ApproveArgs) -> Result<(), Fa
 
 async fn preview_approval(client: &Client, args: &ApproveArgs) -> Result<(), Failure> {
     let mut returns = client.returns().await?;
-    // If the daemon has no dry runs, there is no response.
+    // If the daemon doesn't support dry runs, there is no response.
     let approved = match &args.node {
         Some(node) => {
             let approval: Option<Approval> =

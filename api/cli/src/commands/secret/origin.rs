@@ -36,7 +36,7 @@ impl Details {
         let path = format!("/waxseal/v1{}/usage", kind.route);
         let values = or_warn(
             client.get(&path).await,
-            "when values changed, or their services",
+            "when values changed or which services use them",
         );
         let mut origins = Origins::default();
         if kind.route == SECRET.route {

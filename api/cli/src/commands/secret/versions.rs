@@ -373,7 +373,7 @@ async fn preview_prune(
     let left: Versions = decode_response(read(client, kind, &before.id).await?)?;
     if client.coverage().await != Coverage::Complete {
         return Ok(format!(
-            "delete the unused versions of {name} beyond {keep}"
+            "delete unused versions of {name}, keeping at least {keep}"
         ));
     }
     for reason in explain_kept(&left, keep) {

@@ -72,15 +72,15 @@ fn preview(args: &Args, was_locked: bool) -> Vec<String> {
             "turn autolock off, discard the unlock key, and store the managers' keys unencrypted"
         }
         (false, Some(true)) => "turn autolock on, and generate an unlock key",
-        (false, Some(false)) => "leave autolock off, and dismiss any warning about that",
+        (false, Some(false)) => "leave autolock off, and dismiss any warning that it's off",
         _ => "leave autolock unchanged",
     };
     let mut actions = vec![autolock.to_owned()];
     actions
         .extend((args.native_tasks.iter()).map(|it| format!("set the native task policy to {it}")));
     actions.extend(args.secret_rollout.map(|rollout| match rollout {
-        Rollout::Immediate => "make secret rollouts immediate".to_owned(),
-        Rollout::Safe => "make secret rollouts safe".to_owned(),
+        Rollout::Immediate => "set the secret rollout mode to immediate".to_owned(),
+        Rollout::Safe => "set the secret rollout mode to safe".to_owned(),
     }));
     actions.extend(args.settings.preview());
     actions

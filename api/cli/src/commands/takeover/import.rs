@@ -145,7 +145,8 @@ async fn check_host(
     let line = format!("{}\n", json!(options));
     let tried = client.post_text(&format!("{ROUTE}/import"), line).await;
     match tried.map_err(Failure::from) {
-        // A dry run also checks an archive of a manager that is still running with these addresses.
+        // Only warn, because the archive may come from a manager that is still running and using
+        // these addresses.
         Err(failure) if args.listen_addr.is_none() && args.advertise_addr.is_none() => {
             let problem = shown(&failure.message);
             output::note(format!(

@@ -95,7 +95,7 @@ impl Daemon {
         let keys = match method {
             UnlockMethod::Peers => match self.context.ask_managers().await {
                 Ok(keys) => keys,
-                // A locked manager doesn't listen, so the error alone would mislead.
+                // A locked manager doesn't accept connections, so the error alone is misleading.
                 Err(PeersError::Unreachable(error)) => {
                     tracing::info!(%error, "failed to ask the other managers for the unlock key");
                     return Err(failed(NO_PEERS));
