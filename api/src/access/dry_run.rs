@@ -72,7 +72,10 @@ impl Guard {
             return Ok(response);
         }
         let (method, path) = (last.method(), unversioned(last.uri().path()));
-        let is_read = method == Method::GET && self.policy.permission(method, path).is_some();
+        // An audited read has an effect, such as handing out a key.
+        let is_plain = |permission| !matches!(permission, Permission::Audited(_));
+        let is_read =
+            method == Method::GET && self.policy.permission(method, path).is_some_and(is_plain);
         if is_read && !self.policy.has_dry_run(method, path) {
             return Ok(self.respond(peer, backend, last).await);
         }

@@ -243,7 +243,7 @@ impl Limits {
         permission: Permission,
     ) -> Result<Option<StreamPermit>, ApiError> {
         use Permission::{Deploy, ReadAudit, ReadEvents, ReadLogs};
-        if matches!(permission, Deploy | ReadLogs) && !dry_run::is_active() {
+        if matches!(permission, Deploy | ReadLogs) {
             self.with(actor, |usage| take_records(&usage.writes, 1))?;
         }
         let kind = match permission {

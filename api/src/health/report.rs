@@ -53,7 +53,12 @@ pub(super) fn decode_problem(name: &str, problem: &NodeProblem) -> Option<Findin
     let steps = cause.iter().flat_map(catalog::specific_steps);
     let steps = Vec::from_iter(steps).join("; ");
     if !steps.is_empty() {
-        found.fix = format!("on that node: {}", escape_for_display(&steps, &[]));
+        let place = if cause.as_ref().is_some_and(catalog::is_fixed_elsewhere) {
+            ""
+        } else {
+            "on that node: "
+        };
+        found.fix = format!("{place}{}", escape_for_display(&steps, &[]));
     }
     catalog::is_about_reporter(code).then_some(found)
 }

@@ -8,7 +8,7 @@ use waxseal_secrets::{Kind, check_name};
 use crate::{
     PayloadId, Refusal, State,
     access::{
-        check_stack_name,
+        Scope, check_stack_name,
         confinement::{Allow, Check, Rules, quoted},
         owner_of,
         visibility::belongs_to,
@@ -68,6 +68,20 @@ impl SetUsePolicy {
         } else {
             Kind::Secret
         }
+    }
+}
+
+impl Scope {
+    /// Returns false if a use policy keeps an object from every service in this scope.
+    pub fn could_use(&self, state: &State, object: PayloadId<'_>) -> bool {
+        let has_stack = |stack: &String| match self {
+            Scope::All => true,
+            Scope::Stacks(own) => own.iter().any(|own| own.eq_ignore_ascii_case(stack)),
+        };
+        state.use_policy(object).is_none_or(|policy| {
+            policy.stacks.iter().any(has_stack)
+                || policy.services.iter().any(|name| self.owns(name))
+        })
     }
 }
 

@@ -2,6 +2,8 @@
 //!
 //! Commands never apply these rules. The API and the leader check them before they propose.
 
+use std::net::Ipv6Addr;
+
 use crate::{
     State, is_final,
     objects::{
@@ -36,6 +38,8 @@ pub enum EncryptionFault<'a> {
 pub enum Exposure {
     /// The node is down or drained, so it wouldn't use the network anyway.
     Absent,
+    /// The node has the cluster's only engine, so no traffic leaves its host yet.
+    Alone,
     /// The node would use the network if the managers didn't prevent it.
     Prevented,
     /// A task uses the network on the node, because it was placed before the engine was known to be
@@ -85,7 +89,7 @@ impl State {
         }
         let mut faults = Vec::new();
         let old = self.engines();
-        let nodes = Vec::from_iter(old.filter(|node| self.would_send_cleartext(network, node)));
+        let nodes = Vec::from_iter(old.filter(|node| self.cannot_encrypt(node)));
         let exposure = nodes.iter().map(|node| self.exposure(network, node)).max();
         if let Some((port, exposure)) = self.other_data_path_port().zip(exposure) {
             faults.push(EncryptionFault::OldEngines {
@@ -96,7 +100,9 @@ impl State {
         }
         let (odd, others): (Vec<_>, Vec<_>) = (self.engines())
             .filter(|node| node.engine_release().is_some() && would_use(network, node))
-            .filter(|node| !self.would_send_cleartext(network, node))
+            .filter(|node| !self.cannot_encrypt(node))
+            // The versions differ only in how they treat IPv4 addresses.
+            .filter(|node| node.status().addr.parse::<Ipv6Addr>().is_err())
             .partition(|node| node.engine_release().is_some_and(has_other_spis));
         if !odd.is_empty() && !others.is_empty() {
             faults.push(EncryptionFault::Incompatible(odd));
@@ -104,26 +110,33 @@ impl State {
         faults
     }
 
-    /// Returns true if a node's engine is known to ignore an overlay network's `encrypted` option.
+    /// Returns true if a node's engine is known to ignore an overlay network's `encrypted` option,
+    /// and there is another engine to send traffic to.
     pub fn would_send_cleartext(&self, network: &Network, node: &Node) -> bool {
         self.needs_recent_engine(network) && node.encrypts_other_ports() == Some(false)
     }
 
     /// Returns true if a node must not join the routing mesh, because it would forward requests in
-    /// cleartext. Such engines can reach only each other, so they all stay in the mesh while any of
-    /// them has a task that uses it.
+    /// cleartext. It stays in the mesh while one of its own tasks needs it.
     pub fn withholds_ingress(&self, node: &Node) -> bool {
         self.ingress_network().is_some_and(|ingress| {
-            self.would_send_cleartext(ingress, node)
-                && !self.engines().any(|other| {
-                    self.would_send_cleartext(ingress, other) && self.has_task_in(ingress, other)
-                })
+            self.would_send_cleartext(ingress, node) && !self.has_task_in(ingress, node)
         })
     }
 
-    /// Returns true if only some engines can encrypt an overlay network.
+    /// Returns true if an overlay network can span hosts, and only some engines can encrypt it.
     pub(crate) fn needs_recent_engine(&self, network: &Network) -> bool {
-        self.other_data_path_port().is_some() && network.requests_encryption()
+        self.other_data_path_port().is_some()
+            && network.requests_encryption()
+            && self.has_several_engines()
+    }
+
+    fn cannot_encrypt(&self, node: &Node) -> bool {
+        self.other_data_path_port().is_some() && node.encrypts_other_ports() == Some(false)
+    }
+
+    fn has_several_engines(&self) -> bool {
+        self.engines().nth(1).is_some()
     }
 
     fn other_data_path_port(&self) -> Option<u32> {
@@ -137,7 +150,9 @@ impl State {
     }
 
     fn exposure(&self, network: &Network, node: &Node) -> Exposure {
-        if node_state(node) != NodeState::Down && self.has_task_in(network, node) {
+        if !self.has_several_engines() {
+            Exposure::Alone
+        } else if node_state(node) != NodeState::Down && self.has_task_in(network, node) {
             Exposure::Cleartext
         } else if would_use(network, node) {
             Exposure::Prevented

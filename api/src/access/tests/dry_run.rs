@@ -27,6 +27,7 @@ async fn a_route_with_other_effects_has_no_dry_run() {
         &["POST /containers/create {}"],
         &["GET /containers/x/export"],
         &["POST /waxseal/v1/dry-run {}"],
+        &["GET /swarm/unlockkey"],
         &["GET /swarm/unlockkey", "GET /swarm"],
     ] {
         let reply = try_all(&admin, requests).await;
@@ -71,4 +72,22 @@ async fn a_request_sees_the_earlier_changes_and_nothing_is_recorded() {
     assert_eq!(swarm["JoinTokens"], json!({"Worker": "", "Manager": ""}));
     assert!(world.cluster.look(|state| state.snapshot()) == before);
     assert_eq!(world.notes(), [""; 0]);
+}
+
+#[tokio::test]
+async fn a_deployer_cannot_guess_a_secret_that_its_services_may_not_use() {
+    let world = World::new().await;
+    let deployer = world.user(Role::Deployer);
+    let guess = json!({"changes": [{"name": "shop_x", "data": ENCODED_MARKER}], "dry_run": true});
+    let path = "/waxseal/v1/secrets/versions";
+    let allowed = deployer.post(path, &guess).await;
+    assert_eq!(allowed.status, 200, "{}", allowed.text);
+    world.cluster.edit(|snapshot| {
+        for secret in &mut snapshot.secrets {
+            secret.policy = Some(Box::default());
+        }
+    });
+    let denied = deployer.post(path, &guess).await;
+    assert_eq!(denied.status, 403, "{}", denied.text);
+    assert_eq!(world.user(Role::Admin).post(path, &guess).await.status, 200);
 }

@@ -227,7 +227,10 @@ pub(super) fn link(attempt: Attempt, obstacle: &Obstacle, is_manager: bool) -> V
             CHECK_CLOCK,
             "if the clock is right, run waxseal swarm leave --force on this node, and join it again",
         ],
-        Obstacle::NotSigned => steps!["on a manager, run waxseal ca status, and repair the CA"],
+        Obstacle::NotSigned => steps![
+            "on a manager, run waxseal ca status, and repair the CA if it reports a problem",
+            "if an external CA rejected the request, allow it in that CA's signing profile",
+        ],
         Obstacle::Disk => steps!["free up space on the data directory's disk, or repair the disk"],
         Obstacle::NotListening { address } => steps![format!(
             "listen on the advertised address with --listen-addr {address}, or advertise another \

@@ -22,7 +22,7 @@ use waxseal_api_types::{
 pub(crate) use self::{
     lockout::{lockout_step, status_message},
     networks::{encryption_finding, encryption_upgrade},
-    problems::{code, describe, steps as specific_steps},
+    problems::{code, describe, is_fixed_elsewhere, steps as specific_steps},
     steps::{blocker, next_steps},
     stores::{SourceSettings, signer_fix, source_fix},
 };
@@ -360,8 +360,8 @@ pub(super) fn entry(code: Code) -> Entry {
             "upgrade that node's Docker Engine to 24.0.3 or later"),
         Code::NetworkEncryptionIncompatible => (Warning, Admin, "node ls",
             "Some engines can't exchange encrypted traffic",
-            "upgrade the listed engines to a version with the fix: 25.0.15, 28.3.0, or 29.2.1 and \
-             later"),
+            "upgrade the listed engines to the latest release of their major version; the fix is in \
+             25.0.15, 28.3.0, and 29.2.1"),
         Code::AuditLogIncomplete => (Warning, Host, "manager ls", "A manager lacks audit records",
             "start the other managers, which may have the records"),
         Code::AuditLogShort => (Warning, Admin, "audit ls",

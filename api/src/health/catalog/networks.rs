@@ -39,7 +39,10 @@ pub(crate) fn encryption_finding(
         } => {
             let nodes = labels(nodes);
             let effect = match exposure {
-                Exposure::Cleartext => "the tasks that are already running there send cleartext",
+                Exposure::Cleartext => {
+                    "the tasks that are already running there send cleartext, which other hosts drop"
+                }
+                Exposure::Alone => "the network can't extend to another host",
                 _ if network.spec().ingress => "the routing mesh can't be used there",
                 _ => "tasks that use the network can't run there",
             };
@@ -51,7 +54,7 @@ pub(crate) fn encryption_finding(
                 finding(Code::NetworkEncryptionUnsupported, text).fix(encryption_upgrade(&nodes));
             found.severity(match exposure {
                 Exposure::Absent => Severity::Notice,
-                Exposure::Prevented => Severity::Warning,
+                Exposure::Alone | Exposure::Prevented => Severity::Warning,
                 Exposure::Cleartext => Severity::Critical,
             })
         }
@@ -62,8 +65,8 @@ pub(crate) fn encryption_finding(
                  {nodes} and the other engines"
             );
             finding(Code::NetworkEncryptionIncompatible, text).fix(format!(
-                "upgrade Docker Engine on {nodes} to a version with the fix: 25.0.15, 28.3.0, or \
-                 29.2.1 and later"
+                "upgrade Docker Engine on {nodes} to the latest release of its major version; the fix \
+                 is in 25.0.15, 28.3.0, and 29.2.1"
             ))
         }
     };

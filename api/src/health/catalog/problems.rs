@@ -4,7 +4,7 @@ use waxseal_api_types::{WarningCode as Code, findings::Finding};
 use waxseal_cluster::{
     problem::{
         AffectedManager, Attempt, CaReplacement, Cause, EngineFailure, Holders, Instruction,
-        Problem,
+        Obstacle, Problem,
     },
     shell_word,
 };
@@ -138,6 +138,18 @@ pub(crate) fn steps(cause: &Cause) -> Vec<String> {
             .or_else(|| managers(cause))
             .unwrap_or_default(),
     }
+}
+
+/// Returns true if the steps for a cause name the host to take them on, which isn't the node's own.
+pub(crate) fn is_fixed_elsewhere(cause: &Cause) -> bool {
+    matches!(
+        cause,
+        Cause::Link {
+            obstacle: Obstacle::NotSigned | Obstacle::MalformedUnlockKey | Obstacle::CaExpired,
+            ..
+        } | Cause::Ignored(Instruction::IssuerRules | Instruction::Root)
+            | Cause::EngineUnreachable { .. }
+    )
 }
 
 fn ignored(instruction: Instruction) -> &'static str {

@@ -60,8 +60,11 @@ pub(crate) fn source_fix(cause: Cause, settings: SourceSettings<'_>) -> String {
              client certificate"),
         Cause::NeedsTls => &format!("{update} --vault https://HOST:PORT"),
         Cause::UnexpectedResponse => &format!(
-            "to find the cause, read the log of the server or proxy at the address in {shown}"),
-        Cause::UnknownRefusal => "to find the cause, read the server's log",
+            "Waxseal can't classify this error, so \
+             read the log of the server or proxy at the address in {shown}"),
+        Cause::UnknownRefusal => 
+            "Waxseal can't classify this error, so \
+             read the server's log, or for a public CA, its status page",
 
         Cause::Sealed => "unseal Vault with vault operator unseal",
         Cause::NoActiveServer =>
@@ -81,17 +84,18 @@ pub(crate) fn source_fix(cause: Cause, settings: SourceSettings<'_>) -> String {
 
         Cause::NoLoginKey => "check the cluster's login key with waxseal source key",
         Cause::UnknownRole => &format!(
-            "create the role in Vault's JWT auth method, or {update} --jwt-role ROLE"),
+            "create the role in Vault's JWT auth method with role_type=jwt, \
+             or {update} --jwt-role ROLE"),
         Cause::UntrustedLoginKey =>
             "add the output of waxseal source key to jwt_validation_pubkeys in Vault's JWT auth \
-             method",
+             method, and if jwt_supported_algs is set there, add ES256",
         Cause::WrongAudience => &format!(
             "add the audience from {shown} to bound_audiences in Vault's role"),
         Cause::WrongIssuer => &format!(
             "set bound_issuer in Vault's JWT auth method to the issuer from {shown}"),
         Cause::WrongClaims =>
-            "in Vault's role, set user_claim to sub, and make sure that bound_subject and \
-             bound_claims allow the secret's stack, or _cluster if it has none",
+            "in Vault's role, set user_claim to sub, remove groups_claim, and make sure that \
+             bound_subject and bound_claims allow the secret's stack, or _cluster if it has none",
         Cause::WrongAppRole => &format!(
             "get the role ID and a new secret ID from Vault, and {update} --role-id ID \
              --secret-id-file FILE"),
@@ -100,12 +104,14 @@ pub(crate) fn source_fix(cause: Cause, settings: SourceSettings<'_>) -> String {
         Cause::ClockSkew =>
             "correct the clock on the managers or on the server, whichever is wrong",
         Cause::LoginDenied => &format!(
-            "to find the cause, compare the auth mount, namespace, and role in {shown} with the \
+            "Waxseal can't classify this error, so \
+             compare the auth mount, namespace, and role in {shown} with the \
              output of vault auth list, check the role's token_bound_cidrs, and look for a lockout \
              with vault read sys/locked-users"),
         Cause::NoToken => "use an auth method that doesn't require multi-factor authentication",
         Cause::TokenRejected => &format!(
-            "to find the cause, check the Vault role's token settings, and make sure that the \
+            "Waxseal can't classify this error, so \
+             check the Vault role's token settings, and make sure that the \
              addresses in {shown} belong to one Vault cluster"),
 
         Cause::MountDenied => &format!(
@@ -146,7 +152,8 @@ pub(crate) fn source_fix(cause: Cause, settings: SourceSettings<'_>) -> String {
         Cause::ProgramNotStarted =>
             "make sure that the program exists on every manager, and that this user can run it",
         Cause::ProgramTimedOut | Cause::ProgramFailed =>
-            "to find the cause, read the program's error output, which waxseal secret \
+            "Waxseal can't classify this error, so \
+             read the program's error output, which waxseal secret \
              create and waxseal secret refresh show to administrators",
 
         Cause::WrongDirectory => "add a source with the directory URL that the CA documents",
@@ -170,7 +177,8 @@ pub(crate) fn source_fix(cause: Cause, settings: SourceSettings<'_>) -> String {
         Cause::DnsChallengeFailed => &format!(
             "check the record that the DNS program adds, and if it arrives late, {update} \
              --dns-wait DURATION"),
-        Cause::OrderDelayed => "wait until the CA accepts orders again",
+        Cause::OrderDelayed => 
+            "wait until the CA accepts orders again, unless its message asks you to do something",
         Cause::WeeklyLimit => &format!(
             "wait, or if the CA allows more certificates, {update} --weekly-limit COUNT"),
         Cause::EarlyRenewal => "to renew now, run waxseal secret refresh --force SECRET",
@@ -195,7 +203,8 @@ pub(crate) fn signer_fix(cause: signer_trouble::Cause) -> &'static str {
              that it signs with"
         }
         Cause::UnexpectedResponse => {
-            "to find the cause, read the log of the external CA and of any proxy in front of it"
+            "Waxseal can't classify this error, so \
+             read the log of the external CA and of any proxy in front of it"
         }
     }
 }

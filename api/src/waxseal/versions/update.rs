@@ -235,6 +235,22 @@ impl Update<'_> {
         };
         // Check this before the data, because errors and outcomes reveal whether the data matches.
         self.grant.check_name(self.kind.as_str(), &name)?;
+        // A dry run isn't audited, so it would let the caller guess a value that it can't read.
+        let could_guess = dry_run::is_active()
+            && self.kind == Kind::Secret
+            && self.grant.role != waxseal_cluster::objects::Role::Admin;
+        if could_guess
+            && !self
+                .grant
+                .scope
+                .could_use(state, PayloadId::new(self.kind, &id))
+        {
+            return Err(ApiError::denied(format!(
+                "a dry run would reveal whether secret {name} has this value, but your services \
+                 aren't allowed to use that secret"
+            ))
+            .hint("ask an administrator to run it"));
+        }
         let driver = (state.secret(&id)).and_then(|secret| secret.origin.as_ref());
         if let Some(origin) = driver.filter(|_| self.is_import) {
             let name = shell_word(&name);

@@ -24,11 +24,15 @@ const MAX_DURATION: Duration = Duration::from_secs(365 * 24 * 3600);
 /// Phrases in Vault's login errors, and what they indicate. The first match applies, because some
 /// errors also repeat the name of a role or claim.
 #[rustfmt::skip]
-const LOGIN_PROBLEMS: [(&str, Cause, &str); 16] = [
+const LOGIN_PROBLEMS: [(&str, Cause, &str); 20] = [
     ("could not be found", Cause::UnknownRole, "the role doesn't exist"),
     ("CIDR restrictions", Cause::AddressNotAllowed, "it doesn't allow the manager's address"),
     ("no known key successfully validated", Cause::UntrustedLoginKey, UNTRUSTED_KEY),
     ("failed to verify id token signature", Cause::UntrustedLoginKey, UNTRUSTED_KEY),
+    ("could not load configuration", Cause::UntrustedLoginKey, "the auth method isn't configured"),
+    ("unsupported signing algorithm", Cause::UntrustedLoginKey, OTHER_ALGORITHM),
+    ("unexpected signature algorithm", Cause::UntrustedLoginKey, OTHER_ALGORITHM),
+    ("oidc role_type", Cause::UnknownRole, "the role is for OIDC instead of JWT logins"),
     ("audience claim", Cause::WrongAudience, "the role's bound_audiences doesn't match"),
     ("(aud) claim", Cause::WrongAudience, "the role's bound_audiences doesn't match"),
     ("(iss) claim", Cause::WrongIssuer, "the auth method's bound_issuer doesn't match"),
@@ -43,6 +47,7 @@ const LOGIN_PROBLEMS: [(&str, Cause, &str); 16] = [
     ("invalid secret ID", Cause::WrongAppRole, WRONG_APP_ROLE),
 ];
 const UNTRUSTED_KEY: &str = "it doesn't trust the cluster's login key";
+const OTHER_ALGORITHM: &str = "it doesn't accept the login key's algorithm";
 const OTHER_CLOCK: &str = "its clock differs from the manager's";
 const WRONG_APP_ROLE: &str = "the role ID or secret ID is invalid";
 

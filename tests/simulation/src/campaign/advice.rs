@@ -124,6 +124,7 @@ const ACTIONS: &[(&str, Action)] = &[
     ("if this host is a copy", Action::Nothing),
     ("run waxseal status on another manager", Action::Nothing),
     ("wait for the rotation", Action::Nothing),
+    ("on that manager, run waxseal status", Action::Nothing),
     ("on a manager, run waxseal ca status", Action::Nothing),
     ("run waxseal manager peer", Action::NamePeer),
     ("on the host that you don't want", Action::Nothing),

@@ -95,7 +95,8 @@ fn a_task_runs_only_where_its_traffic_is_known_to_be_encrypted() {
         (4789, OLD, ""),
     ] {
         for spec in [replicated("web", 1), global("web")] {
-            let mut world = cluster(port, false, &[version]);
+            let mut world = cluster(port, false, &[version, NEW]);
+            set_availability(&mut world, "n2", Availability::Drain);
             world.add_service(encrypted(spec));
             world.run();
             assert_eq!(world.running("web"), usize::from(reason.is_empty()));
@@ -107,9 +108,24 @@ fn a_task_runs_only_where_its_traffic_is_known_to_be_encrypted() {
 }
 
 #[test]
+fn a_single_host_keeps_running_its_tasks() {
+    let mut world = cluster(7789, false, &[OLD]);
+    world.add_service(encrypted(replicated("web", 1)));
+    world.run();
+    assert_eq!(
+        (world.running("web"), exposure(&world)),
+        (1, Some(Exposure::Alone))
+    );
+    assert!(faults(&world)[0].would_send_cleartext());
+    world.add_node(engine_node("n2"));
+    assert_eq!(exposure(&world), Some(Exposure::Cleartext));
+}
+
+#[test]
 fn a_running_task_stays_even_through_an_update() {
     for spec in [replicated("web", 1), global("web")] {
-        let mut world = cluster(7789, false, &[NEW]);
+        let mut world = cluster(7789, false, &[NEW, NEW]);
+        set_availability(&mut world, "n2", Availability::Drain);
         world.add_service(encrypted(spec));
         world.run();
         let task = world.only("web").id;
