@@ -10,17 +10,23 @@
   vars:
     manager: "{{ groups.managers[0] }}"
     node_id: "{{ (status.stdout | from_json).node_id }}"
-    volumes: >-
-      {{ node_tasks.stdout | from_json | selectattr('DesiredState', 'eq', 'running')
-         | map(attribute='Spec.ContainerSpec.Mounts', default=[]) | flatten
-         | selectattr('Type', 'eq', 'volume') }}
-    # A drained node's tasks would start elsewhere without the data in their volumes.
-    drains: "{{ not volumes and (node.stdout | from_json)[0].Spec.Availability == 'active' }}"
-    incomplete_services: >-
-      {% for service in services.stdout | from_json
-         if ('Replicated' in service.Spec.Mode or 'Global' in service.Spec.Mode)
-         and service.ServiceStatus.RunningTasks < service.ServiceStatus.DesiredTasks
-      %}{{ service.Spec.Name }} {% endfor %}
+    spec: "{{ (node.stdout | from_json)[0].Spec }}"
+    local_data: >-
+      {% for task in node_tasks.stdout | from_json if task.DesiredState == 'running'
+      %}{% for mount in task.Spec.ContainerSpec.Mounts | default([])
+           if mount.Type == 'volume' or (mount.Type == 'bind' and not mount.ReadOnly | default(false))
+      %}{{ mount.Target }} {% endfor %}{% endfor %}
+    # A drained node's tasks would start elsewhere without their data. The label marks a node that
+    # an earlier run drained before it failed.
+    drains: >-
+      {{ (not local_data and spec.Availability == 'active')
+         or 'rebooting' in spec.Labels | default({}) }}
+    # A service whose tasks have completed has only a notice.
+    missing_tasks: >-
+      {% for finding in (doctor.stdout | from_json).findings
+         if finding.code in ['service_starting', 'service_below_replicas']
+         and (finding.severity != 'notice' or finding.in_progress)
+      %}{{ finding.subject.name }} {% endfor %}
   tasks:
     - &wait_for_node
       name: Wait until the node is ready and the cluster can lose a manager
@@ -34,11 +40,15 @@
 
     - &wait_for_services
       name: Wait until every service has its tasks
-      ansible.builtin.command: waxseal service ls --format json
+      ansible.builtin.command: waxseal doctor --format json
       delegate_to: "{{ manager }}"
-      register: services
+      register: doctor
       changed_when: false
-      until: services.rc == 0 and not incomplete_services
+      # Any critical finding makes the command exit with 1.
+      failed_when: doctor.rc > 1 or not doctor.stdout
+      until: >-
+        doctor.stdout != '' and (doctor.stdout | from_json).coverage == 'cluster'
+        and not missing_tasks
       retries: 120
       delay: 5
 
@@ -54,8 +64,9 @@
       register: node_tasks
       changed_when: false
 
-    - name: Drain the node, unless its tasks use volumes
-      ansible.builtin.command: waxseal node update --availability drain {{ node_id }}
+    - name: Drain the node, unless its tasks have local data
+      ansible.builtin.command: >-
+        waxseal node update --availability drain --label-add rebooting=true {{ node_id }}
       delegate_to: "{{ manager }}"
       when: drains
 
@@ -71,7 +82,11 @@
       retries: 120
       delay: 5
 
-    - *wait_for_node
+    - name: Wait until every manager can reach the others
+      ansible.builtin.command: waxseal status --wait --timeout 10m
+      delegate_to: "{{ item }}"
+      loop: "{{ groups.managers }}"
+      changed_when: false
 
     - name: Reboot
       ansible.builtin.reboot:
@@ -79,7 +94,8 @@
     - *wait_for_node
 
     - name: Make the node active again
-      ansible.builtin.command: waxseal node update --availability active {{ node_id }}
+      ansible.builtin.command: >-
+        waxseal node update --availability active --label-rm rebooting {{ node_id }}
       delegate_to: "{{ manager }}"
       when: drains
 

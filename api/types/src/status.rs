@@ -118,6 +118,9 @@ pub struct HostEngine {
     pub version: Option<String>,
     /// True if the engine is connected.
     pub connected: bool,
+    /// True until the daemon has checked the tasks' statuses against the engine's containers.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub catching_up: bool,
     /// The reason that the engine isn't running this node's containers, if any.
     pub problem: Option<String>,
     /// The names of the engine's authorization plugins.

@@ -3,7 +3,11 @@
 //! An engine reports a paused container as running. If someone renames a container, the engine
 //! reports that the task has stopped, but leaves the container running.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
 
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 use waxseal_cluster::{
@@ -67,7 +71,14 @@ async fn check(context: &GateContext, history: &mut History) -> Option<Vec<Conta
     let containers = context.docker.running_tasks().await.ok()?;
     let assigned = context.cluster.borrow().assigned.clone();
     let state = |task: &Task| context.statuses.latest(task).state();
-    let found = assigned.map_or_else(Vec::new, |it| compare(&it, state, &containers));
+    let found = assigned.map(|it| compare(&it, state, &containers));
+    if found
+        .as_ref()
+        .is_some_and(|all| all.iter().all(|it| it.kind() != Kind::Missing))
+    {
+        context.has_checked_tasks.store(true, Ordering::Relaxed);
+    }
+    let found = found.unwrap_or_default();
     let is_renamed = |id: &str| containers.get(id).is_some_and(|it| it.is_renamed);
     Some(history.confirm(found, is_renamed, Instant::now()))
 }

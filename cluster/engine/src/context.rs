@@ -64,6 +64,8 @@ pub(crate) struct GateContext {
     pub(crate) status: watch::Sender<EngineStatus>,
     pub(crate) statuses: Statuses,
     pub(crate) container_problems: watch::Sender<Vec<ContainerProblem>>,
+    /// True once every running task has had a container since the engine last connected.
+    pub(crate) has_checked_tasks: AtomicBool,
     pub(crate) identities: Mutex<Arc<IdentityDirectories>>,
     pub(crate) launcher: Launcher,
     pub(crate) logs: Subscriptions,
@@ -205,6 +207,7 @@ impl GateContext {
             status: watch::Sender::new(status),
             statuses: Statuses::default(),
             container_problems: watch::Sender::default(),
+            has_checked_tasks: AtomicBool::new(false),
             identities: Mutex::default(),
             launcher,
             logs: Subscriptions::default(),

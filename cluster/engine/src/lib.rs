@@ -335,6 +335,15 @@ impl Gate {
         self.context.container_problems.subscribe()
     }
 
+    /// Returns true if the task statuses may be outdated. After a restart, an engine reports its
+    /// tasks as running until it notices that their containers are gone.
+    pub fn is_catching_up(&self) -> bool {
+        !self
+            .context
+            .has_checked_tasks
+            .load(std::sync::atomic::Ordering::Relaxed)
+    }
+
     /// Returns the state of a container.
     ///
     /// # Errors

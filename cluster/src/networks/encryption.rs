@@ -64,6 +64,19 @@ impl Network {
         let drivers = [&self.spec().driver_config, &self.driver_state];
         (drivers.into_iter().flatten()).any(|driver| driver.options.contains_key("encrypted"))
     }
+
+    /// Returns an option that seems to request encryption, but that the overlay driver ignores.
+    pub fn misspelled_encryption(&self) -> Option<&str> {
+        let driver = self.spec().driver_config.as_ref()?;
+        let is_near = |key: &&String| {
+            ["encrypt", "encrypted", "encryption"]
+                .iter()
+                .any(|word| key.eq_ignore_ascii_case(word))
+        };
+        let is_overlay = ["", OVERLAY].contains(&driver.name.as_str());
+        let found = driver.options.keys().find(is_near)?;
+        (is_overlay && !self.requests_encryption()).then_some(found)
+    }
 }
 
 impl Node {

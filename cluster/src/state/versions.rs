@@ -206,6 +206,15 @@ impl State {
         })
     }
 
+    /// Like [`State::services_using`], but omits a service that would use the object again only
+    /// after a rollback.
+    pub fn current_users(&self, object: PayloadId<'_>) -> impl Iterator<Item = &str> {
+        self.users_of(object).filter_map(move |user| match user {
+            User::Task(id) => Some(self.task(id)?.service_id.as_str()),
+            User::Service(id) => self.still_needs(user, object).then_some(id.as_str()),
+        })
+    }
+
     /// Like [`State::services_using`], but returns each service once, ordered by ID.
     pub(crate) fn distinct_services_using(
         &self,

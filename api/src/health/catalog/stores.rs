@@ -121,8 +121,9 @@ pub(crate) fn source_fix(cause: Cause, settings: SourceSettings<'_>) -> String {
             "{update} --mount PATH, with the path of a KV or database engine from vault secrets \
              list"),
         Cause::PathDenied =>
-            "if the secret's ref option is right, add the read capability for that path to one of \
-             the Vault role's policies",
+            "check the secret's ref option, which must not include the mount or the data/ prefix, \
+             and if it's right, add the read capability for that path to one of the Vault role's \
+             policies",
         Cause::InvalidReference =>
             "set the secret's ref option to a path below the source's mount, such as shop/db, or \
              for a database engine, to a static role's name",

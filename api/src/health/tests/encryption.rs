@@ -29,6 +29,8 @@ async fn a_network_that_would_send_cleartext_is_rejected_and_later_faults_are_fo
     let rejected = client.post("/networks/create", &body).await;
     assert_eq!(rejected.status, 400, "{}", rejected.text);
     install(&world, 7789, ["24.0.3", "28.5.2"]);
+    let typo = json!({"Name": "typo", "Driver": "overlay", "Options": {"encryption": "true"}});
+    assert_eq!(client.post("/networks/create", &typo).await.status, 400);
     assert_eq!(client.post("/networks/create", &body).await.status, 201);
 
     let codes = [

@@ -37,7 +37,7 @@ fn current_value(
     let times = version.created_at.into_iter().chain(changed_at);
     let created_at = times.min_by_key(|at| (at.seconds, at.nanos));
     let services = state
-        .services_using(object)
+        .current_users(object)
         .filter_map(|id| state.service(id));
     let visible = services.filter(|service| scope.sees::<Service>(state, service));
     let names: BTreeSet<_> = visible.map(|service| service_name(service)).collect();

@@ -100,6 +100,7 @@ impl Dispatcher {
             self.0.engine_is_new.store(true, Ordering::Relaxed);
             *self.0.engine_started_at.lock() = Some(Instant::now());
         }
+        self.0.has_checked_tasks.store(false, Ordering::Relaxed);
         self.0.heard_now();
         self.0.restart_due.notify_one();
         if certified == CertificateOrigin::Here && self.0.release.lock().is_none() {

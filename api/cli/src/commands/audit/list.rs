@@ -74,6 +74,10 @@ pub(crate) struct Args {
 pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
     let since = PointInTime::from_flag("since", args.since.as_deref())?;
     let until = PointInTime::from_flag("until", args.until.as_deref())?;
+    if since.zip(until).is_some_and(|(since, until)| until < since) {
+        return Err(Failure::usage("--since is later than --until")
+            .hint("a duration counts back from now, so give --since the longer one"));
+    }
     let mut query = query(&args, since, until);
     let mut filters = query.split('&').filter_map(|pair| pair.split_once('='));
     if args.denied && filters.any(|(filter, _)| misses_denials(filter)) {

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use waxseal_api_types::{
+    WarningCode,
     docker::{LocalNodeState, Reachability},
     managers::{Manager, Managers},
     status::{LocalRole, NodeStatus},
@@ -60,9 +61,24 @@ fn node_obstacle(status: &NodeStatus) -> Option<String> {
         (_, Some(engine)) if !engine.connected || engine.version.is_none() => {
             "Docker Engine isn't connected"
         }
+        (_, Some(engine)) if engine.catching_up => "Docker Engine is checking this node's tasks",
+        // The leader can reach managers that can't elect a new one without it.
+        _ if let Some(text) = broken_link(status) => text,
         _ => return None,
     };
     Some(obstacle.to_owned())
+}
+
+fn broken_link(status: &NodeStatus) -> Option<&str> {
+    let own = status
+        .warning_details
+        .iter()
+        .map(|it| (it.code, &it.message));
+    let mut all = own.chain(status.findings.iter().map(|it| (it.code, &it.explanation)));
+    Some(
+        all.find(|(code, _)| *code == WarningCode::ManagerLinkDown)?
+            .1,
+    )
 }
 
 /// Returns the reason why the cluster can't lose another manager.
@@ -108,6 +124,12 @@ mod tests {
             ("engine", engine(false, None), false),
             ("engine", engine(true, Some("hung")), false),
             ("engine", json!({"connected": true}), false),
+            (
+                "engine",
+                json!({"version": "28", "connected": true, "catching_up": true}),
+                false,
+            ),
+            ("findings", json!([{"code": "manager_link_down"}]), false),
             ("engine", engine(true, None), true),
             ("role", json!("worker"), true),
         ] {

@@ -159,6 +159,7 @@ fn host_engine(gate: &Gate) -> HostEngine {
         socket: gate.socket().display().to_string(),
         version: dockerd.map(|dockerd| dockerd.engine_version.clone()),
         connected: status.connected,
+        catching_up: status.connected && gate.is_catching_up(),
         problem: host_problems::engine_failure(&status)
             .as_ref()
             .map(with_fix),
