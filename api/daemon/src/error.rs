@@ -153,6 +153,11 @@ fn manager_failure(error: &StartError) -> StartFailure {
         }
         StartError::Restore(RestoreError::Level(_)) => StartFailure::NewerFormat,
         StartError::Restore(_) => StartFailure::UnreadableState,
+        StartError::Listen { source, .. } => match source.kind() {
+            io::ErrorKind::AddrInUse => StartFailure::PortInUse,
+            io::ErrorKind::AddrNotAvailable => StartFailure::NoAddress,
+            _ => StartFailure::Other,
+        },
         StartError::Failed(failure) => raft_failure(failure),
         StartError::PayloadCipher(PageCipherError::Lock { .. }) => StartFailure::MemoryLock,
         StartError::Join {

@@ -213,9 +213,14 @@ pub(crate) async fn info(
     if view.is_some() || !local.control_available {
         let request = Request::new(Reach::Local);
         let findings = check_due(&*api.node, &*api.store, &request, &api.watchlist).await;
-        // Docker's own text covers two managers.
+        // Docker's own text covers two managers, and the node's own warning covers its rejection.
         let summary = findings.summary().into_iter();
-        let summary = summary.filter(|finding| finding.code != WarningCode::TwoManagers);
+        let summary = summary.filter(|finding| {
+            !matches!(
+                finding.code,
+                WarningCode::TwoManagers | WarningCode::NodeRejected
+            )
+        });
         warnings.extend(
             summary.map(|finding| format!("WARNING: {}; {}", finding.explanation, finding.fix)),
         );

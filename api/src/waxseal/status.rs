@@ -94,10 +94,7 @@ async fn status(State(api): State<ApiState>) -> Result<Response, Problem> {
     let mut next: Vec<_> = URGENT.into_iter().filter_map(fix).chain(steps).collect();
     let shares = api.node.collected_shares();
     if shares.is_some() {
-        next.insert(
-            0,
-            "run waxseal unlock --share to enter another share".to_owned(),
-        );
+        next.insert(0, "run waxseal unlock to enter another share".to_owned());
     }
     let summary = if findings.coverage != Coverage::LocalState {
         findings.summary()

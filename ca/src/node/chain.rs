@@ -218,7 +218,7 @@ pub enum CredentialsError {
     #[error("the certificate does not match this node's private key")]
     KeyMismatch,
     /// rustls does not support the key.
-    #[error("the private key cannot be used for TLS; restore the key file from a backup")]
+    #[error("the private key cannot be used for TLS")]
     UnusableKey,
 }
 

@@ -37,10 +37,7 @@ pub enum KeyError {
     #[error("the system's random number generator failed; check the system log")]
     Random,
     /// The input isn't a single well-formed PEM block.
-    #[error(
-        "cannot read the private key: {problem}; restore the key file, or leave the swarm and \
-         join again"
-    )]
+    #[error("cannot read the private key: {problem}")]
     Pem {
         /// The PEM error.
         problem: PemError,
@@ -61,10 +58,10 @@ pub enum KeyError {
     )]
     Unsupported,
     /// The key isn't valid PKCS#8, or its public key doesn't match.
-    #[error("the private key is corrupt; restore the key file, or leave the swarm and join again")]
+    #[error("the private key is corrupt")]
     Malformed,
     /// Signing failed.
-    #[error("failed to sign with the private key; restore the key file, or join again")]
+    #[error("failed to sign with the private key")]
     Signing,
 }
 

@@ -258,6 +258,8 @@ pub enum StartFailure {
     MemoryLock,
     /// The manager has no address to listen on.
     NoAddress,
+    /// Another program uses the manager's port.
+    PortInUse,
     /// The other managers can't connect to the advertised address.
     NotReachable,
     Other,

@@ -37,10 +37,7 @@ pub(crate) struct PeerArgs {
 
 /// Returns the leader's ID, or a message if there is no leader.
 pub(super) fn leader_text(leader: Option<&str>) -> String {
-    leader.map_or_else(
-        || "none that this manager can reach; other managers may still work".to_owned(),
-        shown,
-    )
+    leader.map_or_else(|| "none that this manager can reach".to_owned(), shown)
 }
 
 pub(super) fn quorum_text(quorum: &Quorum) -> String {
@@ -127,7 +124,7 @@ mod tests {
         .unwrap();
         assert_eq!(
             leader_text(group.leader.as_deref()),
-            "none that this manager can reach; other managers may still work"
+            "none that this manager can reach"
         );
         assert_eq!(quorum_text(&group.quorum), "2 of 3 managers must be up");
     }

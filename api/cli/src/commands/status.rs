@@ -146,7 +146,12 @@ fn print(status: &NodeStatus) -> Result<(), Failure> {
         };
         output::line(format!("Warning: {}", shown(&text)))?;
     }
-    for finding in status.findings.iter().take(MAX_FINDINGS) {
+    // A warning has already described a rejection.
+    let findings = status
+        .findings
+        .iter()
+        .filter(|it| it.code != WarningCode::NodeRejected);
+    for finding in findings.take(MAX_FINDINGS) {
         output::line(format!("Problem: {}", shown(&finding.explanation)))?;
     }
     output::line("What to do next:")?;

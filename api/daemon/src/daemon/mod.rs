@@ -289,11 +289,11 @@ impl Daemon {
     /// the disk still isn't mounted, because mounting it would hide the new state.
     pub(crate) fn ensure_no_cluster_state(&self) -> Result<(), ClusterError> {
         if let Some(point) = status::missing_mount::find(&self.context.config.data_root) {
-            return Err(ClusterError::Storage(format!(
-                "the data directory is on {}, which is in /etc/fstab but isn't mounted; mount it \
-                 and restart the daemon, or remove its entry if you no longer use that disk",
-                point.display()
-            )));
+            let path = point.display().to_string();
+            let text = format!(
+                "the data directory is on {path}, which is in /etc/fstab but isn't mounted"
+            );
+            return Err(ClusterError::Storage(text).hint(fix(&Cause::DiskNotMounted { path })));
         }
         let swarm = self.context.storage.root.swarm();
         match self.context.storage.root.has_swarm() {
@@ -302,10 +302,10 @@ impl Daemon {
                 "this node is still loading its state from disk; try again in a moment".to_owned(),
             )),
             Ok(true) => Err(ClusterError::Storage(format!(
-                "{} contains swarm state that appeared after the daemon started; restart the \
-                 daemon to load it, or move it elsewhere if you don't need it",
+                "{} contains swarm state that appeared after the daemon started",
                 swarm.display()
-            ))),
+            ))
+            .hint(fix(&Cause::StateAppearedLate))),
             Err(error) => Err(ClusterError::Storage(format!(
                 "cannot read {}: {error}; check the disk",
                 swarm.display()

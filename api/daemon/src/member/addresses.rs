@@ -133,13 +133,10 @@ impl LocalManager {
         })
     }
 
-    /// Returns the reason that this worker's addresses wouldn't work for a manager, if any.
-    pub(crate) fn promotion_problem(&self) -> Option<Problem> {
+    /// Returns the reason that this node's addresses wouldn't work for a manager, if any.
+    pub(crate) fn manager_address_problem(&self) -> Option<Problem> {
         let (addresses, host) = &*self.addresses.current.lock();
-        let error = addresses
-            .promoted(host)
-            .err()
-            .filter(|_| !self.is_manager())?;
+        let error = addresses.promoted(host).err()?;
         let text = format!("this node can't become a manager: {error}");
         Some(error.obstacle().in_promotion().problem(text))
     }

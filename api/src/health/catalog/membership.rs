@@ -12,6 +12,9 @@ pub(super) const MAKE_WORKER: &str =
     "to make this node a worker instead, run waxseal node demote NODE on another manager";
 pub(super) const UNDO_DOCKER_PROMOTION: &str = "to undo the promotion, run docker node rm --force \
     on a manager, run docker swarm leave on this node, and join again as a worker";
+/// Leaving erases a manager's log, which may be newer than the one that the cluster continued from.
+const SAVE_FIRST: &str = "if the cluster was restored or recovered, this manager may have the only \
+    copy of newer data, so first run waxseal node export-values FILE, and copy the data directory";
 const CHECK_MANAGERS: &str = "make sure that a majority of the managers is running and unlocked, \
     and that this node can reach them";
 const NAME_MANAGER: &str = "if all of the managers that this node knows were replaced or moved, \
@@ -35,7 +38,10 @@ pub(super) fn node_state(cause: &Cause) -> Option<Vec<String>> {
         ],
         Cause::Loading => steps!["wait while the node starts from the state on its disk"],
         Cause::StateAppearedLate => {
-            steps!["restart the daemon to load the swarm state in its data directory"]
+            steps![
+                "restart the daemon to load the swarm state in its data directory, or move that state \
+                 elsewhere if you don't need it"
+            ]
         }
         Cause::DiskNotMounted { path } => steps![
             format!(
@@ -47,6 +53,7 @@ pub(super) fn node_state(cause: &Cause) -> Option<Vec<String>> {
                  RequiresMountsFor={} under [Unit]",
                 shell_word(path)
             ),
+            "if you no longer use that disk, remove its entry from /etc/fstab instead",
         ],
         Cause::InDockerSwarm => steps![
             "this host's engine is in a swarm that Docker manages; to move that swarm to Waxseal, \
@@ -60,7 +67,10 @@ pub(super) fn node_state(cause: &Cause) -> Option<Vec<String>> {
              over shortly afterward",
         ],
         Cause::LeftBehind => {
-            steps!["run waxseal swarm leave --force on this node, then join it again"]
+            steps![
+                SAVE_FIRST,
+                "run waxseal swarm leave --force on this node, then join it again"
+            ]
         }
         Cause::MissedDemotion => steps![
             "run waxseal status on a remaining manager, because this node was demoted and its data \
@@ -89,7 +99,14 @@ pub(super) fn node_state(cause: &Cause) -> Option<Vec<String>> {
 pub(super) fn failed_node(failure: StartFailure, copy: &StateCopy) -> Vec<String> {
     let repair = repair(failure).unwrap_or("fix the cause, and restart the daemon");
     match copy {
-        _ if failure == StartFailure::Clock => steps![repair],
+        // The node's files are intact.
+        _ if matches!(
+            failure,
+            StartFailure::Clock | StartFailure::PortInUse | StartFailure::MemoryLock
+        ) =>
+        {
+            steps![repair]
+        }
         StateCopy::None => steps![
             repair,
             "or run waxseal swarm leave --force to leave the cluster; the node must then join again",
@@ -126,8 +143,8 @@ pub fn repair(failure: StartFailure) -> Option<&'static str> {
             "mount the disk if it isn't mounted, or restore the directory, then restart the daemon"
         }
         StartFailure::LostKeyFile => {
-            "restore the file from a backup, then restart the daemon; the backup can be older than \
-             the log if the unlock key hasn't changed since the backup was created"
+            "restore the file from a backup, then restart the daemon; on a manager, the backup can be \
+             older than the log if the unlock key hasn't changed since the backup was created"
         }
         StartFailure::LostRoot => {
             "restore the file by copying it from another node in the swarm, then restart the daemon"
@@ -163,6 +180,10 @@ pub fn repair(failure: StartFailure) -> Option<&'static str> {
             "bring up this host's interface or VPN, or choose another address with waxseal node \
              address"
         }
+        StartFailure::PortInUse => {
+            "stop the program that uses that port, or choose another port with waxseal node address; \
+             restart the daemon if the node doesn't start"
+        }
         StartFailure::NotReachable => {
             "make sure that no firewall blocks this node's address and port, or advertise an \
              address that the other managers can reach: pass --advertise-addr when you join, or if \
@@ -191,6 +212,7 @@ pub(super) fn link(attempt: Attempt, obstacle: &Obstacle, is_manager: bool) -> V
         }
         Obstacle::NeedsCertificate => steps!["wait while this node gets a new certificate"],
         Obstacle::Rejected | Obstacle::UntrustedIssuer if is_manager => steps![
+            SAVE_FIRST,
             "run waxseal swarm leave --force on this node, because the managers reject this node; \
              then run waxseal swarm join-token ROLE on a manager, and run the printed command on \
              this node"
@@ -234,7 +256,8 @@ pub(super) fn link(attempt: Attempt, obstacle: &Obstacle, is_manager: bool) -> V
         Obstacle::Disk => steps!["free up space on the data directory's disk, or repair the disk"],
         Obstacle::NotListening { address } => steps![format!(
             "listen on the advertised address with --listen-addr {address}, or advertise another \
-             one; on a node that has already joined, pass that flag to waxseal node address"
+             one; on a node that has already joined, run waxseal node address --listen-addr \
+             {address}"
         )],
         Obstacle::NoAddress => steps![
             "choose this node's address with waxseal node address --advertise-addr ADDRESS",

@@ -106,8 +106,8 @@ fn for_state(local: &LocalNode, group: Option<&ManagerGroup>) -> Vec<String> {
              manager's network",
             "otherwise, start the other managers, unlock any that are locked, and check the \
              network; more than half of the managers must be online and able to reach each other",
-            "if the other managers' addresses changed, run waxseal manager peer HOST:PORT with \
-             one of the new addresses",
+            "if the other managers' addresses changed, or the cluster was restored, run waxseal \
+             manager peer HOST:PORT with a current manager's address",
             "if the other managers are permanently lost, run waxseal swarm init \
              --force-new-cluster on one manager only",
         ],

@@ -82,6 +82,19 @@ fn only_a_worker_is_told_to_rejoin_with_a_token() {
 }
 
 #[test]
+fn a_manager_saves_its_data_before_it_leaves() {
+    let rejected = Cause::Link {
+        attempt: Attempt::Session,
+        obstacle: Obstacle::Rejected,
+        is_manager: true,
+    };
+    for fix in [fix(&rejected), fix(&Cause::LeftBehind)] {
+        let (save, leave) = (fix.find("export-values"), fix.find("swarm leave"));
+        assert!(save.is_some() && save < leave, "{fix}");
+    }
+}
+
+#[test]
 fn the_only_copy_of_the_state_is_never_to_be_removed() {
     let failed = |copy| {
         fix(&Cause::Failed {

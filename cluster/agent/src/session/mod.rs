@@ -23,7 +23,11 @@ use std::{
 use tokio::{sync::watch, time};
 use tonic::{Request, Streaming};
 use tracing::{debug, info, warn};
-use waxseal_cluster::{objects::NodeDescription, plan::PLUGIN_ENGINE_OFFLINE, problem::Attempt};
+use waxseal_cluster::{
+    objects::NodeDescription,
+    plan::PLUGIN_ENGINE_OFFLINE,
+    problem::{Attempt, Obstacle},
+};
 use waxseal_wire::{
     ManagerChannel, Reason, announce_time,
     assignments::{AssignedSet, AssignmentStream},
@@ -276,12 +280,12 @@ impl SessionLoop {
     }
 
     /// Returns true if one manager has rejected this node, and `end` only says that a different
-    /// manager is unreachable. The rejection is the error that tells the operator what to do.
+    /// manager is unavailable. The rejection is the error that tells the operator what to do.
     fn would_hide_refusal(&self, end: &SessionEnd) -> bool {
         let is_other_known_manager = |address: &String| {
             self.tried.last() != Some(address) && self.context.manager_addresses().contains(address)
         };
-        matches!(end, SessionEnd::Unreachable(_) | SessionEnd::Silent)
+        (matches!(end, SessionEnd::Unreachable(_)) || end.obstacle() == Obstacle::Unreachable)
             && !end.is_refusal()
             && self.refused_by.as_ref().is_some_and(is_other_known_manager)
     }

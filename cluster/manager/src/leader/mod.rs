@@ -104,7 +104,7 @@ impl LeaderSlot {
     /// that there is no leader.
     pub(crate) async fn serve(self, request: Request) -> Result<Response<Body>, !> {
         let Some(routes) = self.leading().map(|leading| leading.routes.clone()) else {
-            let status = Status::unavailable("the swarm does not have a leader; try again");
+            let status = Status::unavailable("the manager can't find a leader; try again");
             return Ok(status.into_http());
         };
         routes.oneshot(request).await

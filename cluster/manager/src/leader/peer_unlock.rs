@@ -150,7 +150,7 @@ impl machines_server::Machines for Machines {
         // A deposed leader's state may lack the node's newest tasks.
         if !self.core.leader_client.is_current_leader().await {
             return Err(Status::unavailable(
-                "the swarm does not have a leader; try again",
+                "the manager can't find a leader; try again",
             ));
         }
         let FenceRequest {

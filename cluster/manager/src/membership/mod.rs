@@ -108,8 +108,7 @@ impl Replica {
             .find(|known| known.raft_id == raft_id);
         if known.is_none_or(|known| known.node_id != member.node_id) {
             return Err(Status::failed_precondition(
-                "this node is no longer one of the swarm's managers; run `docker swarm leave \
-                 --force` on it and join it again",
+                "this node is no longer one of the swarm's managers",
             ));
         }
         self.check_holder(core, &arrival).await?;
@@ -144,7 +143,7 @@ impl Replica {
         }
         let (raft_id, member) = self
             .leading_member()
-            .ok_or_else(|| Status::unavailable("the swarm does not have a leader"))?;
+            .ok_or_else(|| Status::unavailable("the manager can't find a leader"))?;
         Ok(Some(JoinResponse {
             answer: Some(Answer::Ask(codec::member_out(raft_id, &member))),
         }))

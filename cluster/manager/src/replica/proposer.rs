@@ -31,8 +31,7 @@ const OUTCOME_TIMEOUT: Duration = Duration::from_secs(5);
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Error for commands queued behind an entry that exceeded the commit timeout.
 const QUORUM_CANNOT_STORE: &str = "a majority of managers cannot store changes, possibly because their disks are full or their \
-     network links are too slow; run `waxseal status` to see which ones, and free up space or \
-     repair the links to resume changes";
+     network links are too slow";
 
 struct Proposal {
     command: Wiped,

@@ -292,7 +292,7 @@ async fn one_manager_continues_alone_if_the_others_are_lost() {
     };
     let refused = channel.raft().vote(vote).await.unwrap_err();
     assert!(
-        refused.message().contains("docker swarm leave --force"),
+        refused.message().contains("--force-new-cluster"),
         "{refused}"
     );
     group.start(leader, Start::Resume).await.unwrap();
@@ -367,7 +367,7 @@ async fn a_forced_new_cluster_ignores_former_members_from_the_start() {
     group.sites[left].slowness.set(Duration::ZERO);
     let refused = calling.await.unwrap().unwrap_err();
     assert!(
-        refused.message().contains("docker swarm leave --force"),
+        refused.message().contains("--force-new-cluster"),
         "{refused}"
     );
     // None of the calls that were cut off had any effect.

@@ -48,7 +48,7 @@ const HEADERS: [HeaderName; 7] = [
     HeaderName::from_static("waxseal-time"),
 ];
 
-const NO_LEADER: &str = "the swarm does not have a leader; try again";
+const NO_LEADER: &str = "the manager can't find a leader; try again";
 const LEADER_GONE: &str = "the swarm leader changed; try again";
 
 /// Returns true if only the leader serves this path.

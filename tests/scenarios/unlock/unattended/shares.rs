@@ -90,7 +90,7 @@ fn shares_unlock_a_manager_together_until_the_key_is_rotated() -> Result<()> {
         let said = node.engine.call("POST", "/swarm/unlock", Some(&body))?;
         let said = said.expect(400)?.message()?;
         ensure!(
-            said.contains("unlock --share") && !said.contains(&new[1]),
+            said.contains("a share of the unlock key") && !said.contains(&new[1]),
             "{said}"
         );
         let said = node.cli.ok_with_input(&["unlock"], new[1].as_bytes())?;

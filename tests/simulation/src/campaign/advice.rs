@@ -54,6 +54,7 @@ const ACTIONS: &[(&str, Action)] = &[
     ("check the disk and its free space", Action::Restart),
     ("restore the ", Action::Restart),
     ("mount the disk", Action::Restart),
+    ("stop the program that uses that port", Action::Restart),
     ("on that node: check this host's clock", Action::SetClock),
     (
         "run waxseal swarm leave --force on this node",

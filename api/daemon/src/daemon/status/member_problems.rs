@@ -117,8 +117,12 @@ fn link_problems(manager: Option<&Manager>, agent: &AgentStatus) -> Vec<Problem>
         Some(RejoinStatus::Waiting(problem)) => Some(problem.clone()),
         _ => None,
     };
-    let all = [session, agent.renewal.error.clone(), waiting];
-    let mut problems = Vec::from_iter(all.into_iter().flatten());
+    let mut problems = Vec::from_iter(session.into_iter().chain(agent.renewal.error.clone()));
+    if let Some(waiting) = waiting {
+        // Only the request with a token gets the command that approves it.
+        problems.retain(|it| it.obstacle() != Some(&Obstacle::AwaitsApproval));
+        problems.push(waiting);
+    }
     // A rejection isn't final if this manager has a leader, or if a rejoin may still succeed.
     for problem in problems.iter_mut().filter(|it| it.cause.is_rejection()) {
         match &mut problem.cause {

@@ -85,8 +85,7 @@ impl Daemon {
             ahead_millis: (self.view().agent.as_ref())
                 .map_or(0, |receiver| receiver.borrow().ahead_millis),
             problems: reportable(&local.problems),
-            promotion_problem: (self.view().local_manager.as_ref())
-                .and_then(|it| encode_problem(&it.promotion_problem()?)),
+            promotion_problem: self.promotion_problem().as_ref().and_then(encode_problem),
             has_unlock_method: !configured.is_empty(),
             unlock_method_works: configured
                 .iter()
@@ -99,6 +98,19 @@ impl Daemon {
             advertised: (self.view().local_manager.as_ref()).and_then(|it| it.advertised()),
             ..NodeReport::default()
         }
+    }
+
+    /// Returns the reason that this worker couldn't become a manager, if it knows one.
+    fn promotion_problem(&self) -> Option<Problem> {
+        let (view, config) = (self.view(), &self.context.config);
+        let local = view.local_manager.as_ref().filter(|it| !it.is_manager())?;
+        let disk = disk_space::problem(
+            &*config.disk,
+            &config.data_root,
+            disk_space::LOW_SPACE_BYTES,
+        );
+        let disk = disk.filter(|problem| problem.cause == Cause::LowDiskSpace);
+        disk.or_else(|| local.manager_address_problem())
     }
 
     /// Returns the reason why an unlock method doesn't work, if there is one.

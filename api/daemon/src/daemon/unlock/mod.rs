@@ -141,5 +141,5 @@ fn malformed(text: &str) -> ClusterError {
     ClusterError::InvalidArgument(
         "this is a share of the unlock key, not the key itself".to_owned(),
     )
-    .hint("run `waxseal unlock --share`, and enter the share there")
+    .hint("run `waxseal unlock`, and enter the share there")
 }

@@ -214,5 +214,5 @@ impl Identities {
 }
 
 fn not_leader() -> Status {
-    Status::unavailable("the swarm does not have a leader; try again")
+    Status::unavailable("the manager can't find a leader; try again")
 }

@@ -73,8 +73,7 @@ impl RaftService {
             }
             return Err(
                 Reason::OldIncarnation.attach(Status::failed_precondition(format!(
-                    "{OLD_INCARNATION_PREFIX} `docker swarm init --force-new-cluster`; run `docker \
-                 swarm leave --force` on it and join it again"
+                    "{OLD_INCARNATION_PREFIX} `docker swarm init --force-new-cluster`"
                 ))),
             );
         }
