@@ -12,7 +12,7 @@
     node_id: "{{ (status.stdout | from_json).node_id }}"
     spec: "{{ (node.stdout | from_json)[0].Spec }}"
     local_data: >-
-      {% for task in node_tasks.stdout | from_json if task.DesiredState == 'running'
+      {% for task in node_tasks.stdout | from_json if task.DesiredState in ['ready', 'running']
       %}{% for mount in task.Spec.ContainerSpec.Mounts | default([])
            if mount.Type == 'volume' or (mount.Type == 'bind' and not mount.ReadOnly | default(false))
       %}{{ mount.Target }} {% endfor %}{% endfor %}

@@ -115,6 +115,8 @@ reads! {
     config_certificates() -> Vec<versions::StoredCertificate> = "/waxseal/v1/configs/certificates";
     secret_versions(id) -> versions::Versions = "/waxseal/v1/secrets/{id}/versions";
     config_versions(id) -> versions::Versions = "/waxseal/v1/configs/{id}/versions";
+    secret_values() -> Vec<versions::CurrentValue> = "/waxseal/v1/secrets/usage";
+    config_values() -> Vec<versions::CurrentValue> = "/waxseal/v1/configs/usage";
     unused_secrets() -> Vec<versions::Unused> = "/waxseal/v1/secrets/unused";
     unused_configs() -> Vec<versions::Unused> = "/waxseal/v1/configs/unused";
     network_keys() -> networks::NetworkKeyProgress = "/waxseal/v1/networks/keys";

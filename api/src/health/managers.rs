@@ -10,7 +10,7 @@ use waxseal_cluster::{
     objects::{Node, NodeRole, NodeState},
     timestamp,
     trust::{
-        peer_unlock,
+        peer_unlock::{self, PeerUnlockRefusal},
         unlock_key::{self, is_reachable},
     },
 };
@@ -114,9 +114,17 @@ pub(super) fn peers_would_unlock(inputs: &Inputs, state: &State) -> bool {
 /// Returns the reason why the other managers wouldn't unlock a manager, and the fix.
 fn peer_obstacle(inputs: &Inputs, state: &State, node: &Node) -> Option<(String, &'static str)> {
     if let Some(refusal) = peer_refusal(inputs, state, node) {
-        let fix = "keep that manager running until it has enrolled; if the policy excludes it, \
-                   change the policy with waxseal unlock-key peers --enable";
-        return Some((refusal, fix));
+        let fix = match refusal {
+            PeerUnlockRefusal::TooOften(_) => {
+                "wait a day before you restart it, or raise the limit with waxseal unlock-key \
+                 peers --enable --per-day COUNT"
+            }
+            _ => {
+                "keep that manager running until it has enrolled; if the policy excludes it, \
+                 change the policy with waxseal unlock-key peers --enable"
+            }
+        };
+        return Some((refusal.to_string(), fix));
     }
     let reports = managers(state).filter_map(|node| inputs.report(&node.id));
     let mut problems = reports.flat_map(|report| &report.problems);
@@ -132,10 +140,10 @@ fn peer_obstacle(inputs: &Inputs, state: &State, node: &Node) -> Option<(String,
 }
 
 /// Runs the check that the leader would run for this manager's unlock request.
-fn peer_refusal(inputs: &Inputs, state: &State, node: &Node) -> Option<String> {
+fn peer_refusal(inputs: &Inputs, state: &State, node: &Node) -> Option<PeerUnlockRefusal> {
     let key = node.machine.as_ref().map_or(&[][..], |it| &it.public_key);
     let check = |addr| peer_unlock::check(state, &node.id, key, addr, &timestamp(inputs.now));
     let results = peer_unlock::known_addresses(node).map(check);
     let best = results.reduce(|one, other| one.or(other))?;
-    best.err().map(|refusal| refusal.to_string())
+    best.err()
 }

@@ -371,6 +371,13 @@ pub struct CurrentValue {
     pub services: Vec<String>,
 }
 
+impl CurrentValue {
+    /// Returns true if a rollback restored the value.
+    pub fn is_restored(&self) -> bool {
+        self.changed_at.as_ref() != Some(&self.created_at)
+    }
+}
+
 /// A secret or config that is not in use.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]

@@ -11,7 +11,7 @@ use waxseal_client::Error;
 
 use super::{
     attention::{flags, notices, tone},
-    expirations, nodes,
+    expirations, nodes, payloads,
 };
 use crate::{
     context::Context,
@@ -74,7 +74,7 @@ pub(super) async fn page(cx: &Context<'_>) -> Result<Page, Error> {
                         (Tone::Quiet.notice("The cluster's health is unknown", html! {
                             p { "Your role can't check it, or the daemon needs an upgrade." }
                         }))
-                    } @else if cx.problems().next().is_none() {
+                    } @else if cx.problems().next().is_none() && !payloads::need_attention(cx) {
                         (Tone::Good.notice("Nothing needs your attention", html! {
                             p { "Problems appear here with the commands that fix them." }
                         }))

@@ -23,6 +23,7 @@ pub(super) fn check(scene: &Scene, cli: &Cli, browser: &Browser) -> Result<()> {
     acme(&daemon, &console, browser)?;
     vault(&daemon, &console, browser)?;
     external_ca(&daemon, &console, browser)?;
+    rollback(&daemon, &console, browser)?;
     incomplete_search(&daemon, &console, browser)?;
     focus_and_selection(&daemon, &console, browser)?;
     half_typed_search(&daemon, browser)?;
@@ -132,6 +133,25 @@ fn external_ca(daemon: &FakeDaemon, console: &Console, browser: &Browser) -> Res
     daemon.set_findings(&[]);
     browser.updates_now_to(&["External CA", "Signs node certificates"])?;
     browser.lacks(&["external_ca_failing", "No signature"])
+}
+
+fn rollback(daemon: &FakeDaemon, console: &Console, browser: &Browser) -> Result<()> {
+    set_secrets(daemon, &["db"]);
+    let value = json!({
+        "id": "db", "changed_at": "2026-03-02T00:00:00Z", "created_at": "2026-03-01T00:00:00Z",
+        "services": ["nightly_report"],
+    });
+    daemon.set("/waxseal/v1/secrets/usage", json!([value]));
+    daemon.set("/waxseal/v1/secrets/db/versions", json!({"version": 1}));
+    let subject = ["secret", "db", "db"];
+    daemon.set_findings(&[finding("secret_rolled_back", "notice", subject)]);
+    browser.visit(console, "secrets")?;
+    browser.shows(&["Rolled back to a value from"])?;
+    browser.visit(console, "secret?id=db")?;
+    browser.shows(&["Rolled back to a value from", "nightly_report"])?;
+    browser.visit(console, "")?;
+    browser.shows(&["Title of secret_rolled_back"])?;
+    browser.lacks(&["Nothing needs your attention"])
 }
 
 fn incomplete_search(daemon: &FakeDaemon, console: &Console, browser: &Browser) -> Result<()> {

@@ -96,7 +96,7 @@ pub(super) fn last_change(value: &CurrentValue, show: fn(&str) -> String) -> Str
         .changed_at
         .as_deref()
         .map_or_else(|| "not recorded".to_owned(), show);
-    if value.changed_at.as_deref() != Some(&*value.created_at) {
+    if value.is_restored() {
         text += &format!(" (rolled back to a value from {})", show(&value.created_at));
     }
     if value.rejected {

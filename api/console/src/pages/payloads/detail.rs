@@ -5,7 +5,7 @@ use std::time::Duration;
 use maud::{Markup, html};
 use waxseal_api_types::{
     sources::SecretOrigin,
-    versions::{Progress, Rollout, Unused, Versions},
+    versions::{CurrentValue, Progress, Rollout, Unused, Versions},
 };
 use waxseal_client::Error;
 use waxseal_text::rounded_duration;
@@ -41,6 +41,11 @@ pub(in crate::pages) async fn page(cx: &Context<'_>, kind: Kind) -> Result<Page,
         ),
         ("Version", html! { (current) }),
         (
+            "Value changed",
+            details.last_change(cx, id).unwrap_or_default(),
+        ),
+        ("Services", services(cx, details.values.get(id))),
+        (
             "Certificate expiration",
             details.expiration(cx, id).unwrap_or_default(),
         ),
@@ -69,6 +74,16 @@ pub(in crate::pages) async fn page(cx: &Context<'_>, kind: Kind) -> Result<Page,
         body,
         refresh: Refresh::often_if(is_busy),
     })
+}
+
+/// Links to the services that use an object, including those that have no tasks.
+fn services(cx: &Context, value: Option<&CurrentValue>) -> Markup {
+    html! {
+        @for (index, name) in value.iter().flat_map(|it| &it.services).enumerate() {
+            @if index > 0 { ", " }
+            (link(cx, "service", name, name))
+        }
+    }
 }
 
 fn last_error(cx: &Context, SecretOrigin { status, .. }: &SecretOrigin) -> Markup {

@@ -67,7 +67,13 @@ pub(in crate::pages) async fn page(cx: &Context<'_>, kind: Kind) -> Result<Page,
         (&object.id, cells(cx, kind, object, &details, state))
     });
     let (noun, plural) = (kind.noun(), kind.plural());
-    let headings = [&capitalized(noun), "Version", "Source", "Status", "Updated"];
+    let headings = [
+        &capitalized(noun),
+        "Version",
+        "Source",
+        "Status",
+        "Value changed",
+    ];
     let body = html! {
         (toolbar(cx, &tabs, "Search names, sources, labels"))
         div.card {
@@ -113,7 +119,7 @@ fn cells(
         text(version.map_or("1", |version| version)),
         source(cx, object, details.origins.get(&object.id)),
         state,
-        dates::relative(cx, &object.updated_at),
+        (details.last_change(cx, &object.id)).unwrap_or_else(|| note("Unknown")),
     ]
 }
 

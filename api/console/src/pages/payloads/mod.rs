@@ -12,7 +12,7 @@ use waxseal_api_types::{
     WarningCode,
     findings::Finding,
     sources::{Origins, RetainedValue, SecretOrigin},
-    versions::{Progress, Rollout, StoredCertificate, Unused},
+    versions::{CurrentValue, Progress, Rollout, StoredCertificate, Unused},
 };
 use waxseal_client::{Client, Error, Read};
 use waxseal_text::shell_word;
@@ -66,12 +66,14 @@ struct Details {
     certificates: HashMap<String, StoredCertificate>,
     origins: HashMap<String, SecretOrigin>,
     unused: HashMap<String, Unused>,
+    values: HashMap<String, CurrentValue>,
     retained: Vec<RetainedValue>,
 }
 
 impl Details {
     async fn read(cx: &Context<'_>, kind: Kind) -> Result<Details, Error> {
         let unused = kind.choose(cx.api.unused_secrets(), cx.api.unused_configs());
+        let values = kind.choose(cx.api.secret_values(), cx.api.config_values());
         let (
             certificates,
             Origins {
@@ -79,10 +81,12 @@ impl Details {
                 mut retained,
             },
             unused,
+            values,
         ) = tokio::try_join!(
             cx.read_for(STACK_READERS, kind.certificates(cx.api)),
             cx.read_for(STACK_READERS, cx.api.secret_origins()),
             cx.read_as_admin(unused.query(ANY_AGE)),
+            cx.read_for(STACK_READERS, values),
         )?;
         retained.retain(|value| value.is_config == (kind == Kind::Config));
         Ok(Details {
@@ -91,6 +95,7 @@ impl Details {
                 .collect(),
             origins: secrets.into_iter().map(|it| (it.id.clone(), it)).collect(),
             unused: unused.into_iter().map(|it| (it.id.clone(), it)).collect(),
+            values: values.into_iter().map(|it| (it.id.clone(), it)).collect(),
             retained,
         })
     }
@@ -103,6 +108,17 @@ impl Details {
                 origin.status.failing || *code != WarningCode::SecretRefreshFailing
             }
             _ => subject.id == id,
+        })
+    }
+
+    /// Describes when an object's value last changed, if the daemon reports it.
+    fn last_change(&self, cx: &Context, id: &str) -> Option<Markup> {
+        let value = self.values.get(id)?;
+        Some(html! {
+            @if let Some(at) = &value.changed_at { (dates::relative(cx, at)) } @else { "Not recorded" }
+            @if value.is_restored() {
+                span.note { "Rolled back to a value from " (dates::relative(cx, &value.created_at)) }
+            }
         })
     }
 
@@ -119,6 +135,15 @@ impl Details {
 /// that the tasks don't have the value that someone gave them.
 fn concern<'a>(findings: &[&'a Finding]) -> Option<&'a Finding> {
     findings.iter().find(|it| !it.in_progress).copied()
+}
+
+/// Returns true if the page of secrets or of configs lists something under "Needs attention".
+pub(super) fn need_attention(cx: &Context) -> bool {
+    let kinds = [Kind::Secret, Kind::Config].map(Kind::noun);
+    let findings = cx.findings_where(|Finding { subject, .. }| {
+        kinds.contains(&subject.kind.as_str()) && !subject.id.is_empty()
+    });
+    concern(&findings).is_some()
 }
 
 fn tone(progress: Progress) -> Tone {
