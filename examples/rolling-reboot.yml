@@ -16,11 +16,8 @@
       %}{% for mount in task.Spec.ContainerSpec.Mounts | default([])
            if mount.Type == 'volume' or (mount.Type == 'bind' and not mount.ReadOnly | default(false))
       %}{{ mount.Target }} {% endfor %}{% endfor %}
-    # A drained node's tasks would start elsewhere without their data. The label marks a node that
-    # an earlier run drained before it failed.
-    drains: >-
-      {{ (not local_data and spec.Availability == 'active')
-         or 'rebooting' in spec.Labels | default({}) }}
+    # A drained node's tasks would start elsewhere without their data.
+    drains: "{{ not local_data and spec.Availability == 'active' }}"
     # A service whose tasks have completed has only a notice.
     missing_tasks: >-
       {% for finding in (doctor.stdout | from_json).findings
@@ -38,6 +35,21 @@
       ansible.builtin.command: waxseal unlock --check
       changed_when: false
 
+    - &read_node
+      name: Read the node
+      ansible.builtin.command: waxseal node inspect {{ node_id }} --format json
+      delegate_to: "{{ manager }}"
+      register: node
+      changed_when: false
+
+    # The label marks a node that this playbook drained, possibly in a run that failed.
+    - &activate
+      name: Make the node active again
+      ansible.builtin.command: >-
+        waxseal node update --availability active --label-rm rebooting {{ node_id }}
+      delegate_to: "{{ manager }}"
+      when: "'rebooting' in spec.Labels | default({})"
+
     - &wait_for_services
       name: Wait until every service has its tasks
       ansible.builtin.command: waxseal doctor --format json
@@ -52,11 +64,7 @@
       retries: 120
       delay: 5
 
-    - name: Read the node
-      ansible.builtin.command: waxseal node inspect {{ node_id }} --format json
-      delegate_to: "{{ manager }}"
-      register: node
-      changed_when: false
+    - *read_node
 
     - name: Read the node's tasks
       ansible.builtin.command: waxseal node ps {{ node_id }} --format json
@@ -92,11 +100,6 @@
       ansible.builtin.reboot:
 
     - *wait_for_node
-
-    - name: Make the node active again
-      ansible.builtin.command: >-
-        waxseal node update --availability active --label-rm rebooting {{ node_id }}
-      delegate_to: "{{ manager }}"
-      when: drains
-
+    - *read_node
+    - *activate
     - *wait_for_services

@@ -243,7 +243,8 @@ impl Limits {
         permission: Permission,
     ) -> Result<Option<StreamPermit>, ApiError> {
         use Permission::{Deploy, ReadAudit, ReadEvents, ReadLogs};
-        if matches!(permission, Deploy | ReadLogs) {
+        // A dry run repeats all of its earlier requests, but counts only once.
+        if matches!(permission, Deploy | ReadLogs) && !dry_run::has_changes() {
             self.with(actor, |usage| take_records(&usage.writes, 1))?;
         }
         let kind = match permission {

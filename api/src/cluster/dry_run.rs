@@ -27,6 +27,11 @@ pub(crate) fn is_active() -> bool {
     COPY.try_with(|_| ()).is_ok()
 }
 
+/// Returns true if a dry run has already made a change.
+pub(crate) fn has_changes() -> bool {
+    COPY.try_with(|copy| copy.borrow().is_some()) == Ok(true)
+}
+
 /// Reads the copy. Returns false without calling `read` if there is none.
 pub(crate) fn read(read: StateReader<'_>) -> bool {
     let outcome = COPY.try_with(|copy| copy.borrow().as_deref().map(read));

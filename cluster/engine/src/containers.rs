@@ -64,6 +64,9 @@ pub(crate) async fn watch(context: Arc<GateContext>) {
 async fn check(context: &GateContext, history: &mut History) -> Option<Vec<ContainerProblem>> {
     // During a takeover or `takeover back`, another cluster may own the containers.
     let is_moving = !context.former_roots().is_empty() || context.release.lock().is_some();
+    if is_moving {
+        context.has_checked_tasks.store(true, Ordering::Relaxed);
+    }
     if is_moving || !context.status.borrow().connected {
         history.0.clear();
         return Some(Vec::new());

@@ -72,7 +72,7 @@ impl SetUsePolicy {
 }
 
 impl Scope {
-    /// Returns false if a use policy keeps an object from every service in this scope.
+    /// Returns true unless an object's use policy excludes every service in this scope.
     pub fn could_use(&self, state: &State, object: PayloadId<'_>) -> bool {
         let has_stack = |stack: &String| match self {
             Scope::All => true,

@@ -9,7 +9,10 @@ use crate::{
     objects::{
         Availability, Network, Node, NodeState, TaskState,
         networks::{OVERLAY, is_ingress},
-        nodes::{EngineRelease, has_availability, is_member, node_state},
+        nodes::{
+            EngineRelease, PLUGIN_ENGINE_OFFLINE, has_availability, has_limitation, is_member,
+            node_state,
+        },
     },
     observed_state, runs_containers,
     state::defaults::DEFAULT_DATA_PATH_PORT,
@@ -129,6 +132,14 @@ impl State {
         self.needs_recent_engine(network) && node.encrypts_other_ports() == Some(false)
     }
 
+    /// Returns true if the routing mesh requests encryption, and a node's engine can't provide it.
+    pub fn cannot_encrypt_ingress(&self, node: &Node) -> bool {
+        self.cannot_encrypt(node)
+            && self
+                .ingress_network()
+                .is_some_and(|it| it.requests_encryption())
+    }
+
     /// Returns true if a node must not join the routing mesh, because it would forward requests in
     /// cleartext. It stays in the mesh while one of its own tasks needs it.
     pub fn withholds_ingress(&self, node: &Node) -> bool {
@@ -148,8 +159,14 @@ impl State {
         self.other_data_path_port().is_some() && node.encrypts_other_ports() == Some(false)
     }
 
+    /// An engine that is offline counts too, because it can return at any time.
     fn has_several_engines(&self) -> bool {
-        self.engines().nth(1).is_some()
+        let has_engine =
+            |node| runs_containers(node) || has_limitation(node, PLUGIN_ENGINE_OFFLINE);
+        let mut hosts = self
+            .nodes()
+            .filter(|node| is_member(node) && has_engine(node));
+        hosts.nth(1).is_some()
     }
 
     fn other_data_path_port(&self) -> Option<u32> {

@@ -36,8 +36,12 @@ pub(crate) struct PeerArgs {
 }
 
 /// Returns the leader's ID, or a message if there is no leader.
-pub(super) fn leader_text(leader: Option<&str>) -> String {
-    leader.map_or_else(|| "none that this manager can reach".to_owned(), shown)
+pub(super) fn leader_text(leader: Option<&str>, quorum: &Quorum) -> String {
+    match leader {
+        Some(leader) => shown(leader),
+        None if quorum.voters == 1 => "none".to_owned(),
+        None => "none that this manager can reach; other managers may still work".to_owned(),
+    }
 }
 
 pub(super) fn quorum_text(quorum: &Quorum) -> String {
@@ -79,7 +83,10 @@ async fn list(client: &Client, args: ListArgs) -> Result<(), Failure> {
         ]);
     }
     table.print()?;
-    output::line(format!("Leader: {}", leader_text(group.leader.as_deref())))?;
+    output::line(format!(
+        "Leader: {}",
+        leader_text(group.leader.as_deref(), &group.quorum)
+    ))?;
     output::line(format!("Quorum: {}", quorum_text(&group.quorum)))?;
     let mut warnings = group.warnings.iter();
     warnings.try_for_each(|warning| output::line(format!("Warning: {}", shown(warning))))
@@ -123,8 +130,8 @@ mod tests {
         }))
         .unwrap();
         assert_eq!(
-            leader_text(group.leader.as_deref()),
-            "none that this manager can reach"
+            leader_text(group.leader.as_deref(), &group.quorum),
+            "none that this manager can reach; other managers may still work"
         );
         assert_eq!(quorum_text(&group.quorum), "2 of 3 managers must be up");
     }

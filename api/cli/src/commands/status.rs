@@ -172,7 +172,7 @@ fn leader(status: &NodeStatus, group: &GroupStatus) -> String {
     let id = group.leader.as_deref();
     let mut named = status.managers.iter().filter(|it| !it.hostname.is_empty());
     let leader = named.find(|it| Some(it.node_id.as_str()) == id);
-    leader_text(leader.map(|it| it.hostname.as_str()).or(id))
+    leader_text(leader.map(|it| it.hostname.as_str()).or(id), &group.quorum)
 }
 
 fn unlock_method(method: &UnlockMethod) -> String {

@@ -36,7 +36,7 @@ enum Command {
 /// Split the unlock key into shares, so that unlocking a manager takes several people
 ///
 /// The shares are shown only once. To unlock a manager, enter --threshold of them, one at a time,
-/// with `waxseal unlock --share`. Rotating the unlock key invalidates the shares.
+/// with `waxseal unlock`. Rotating the unlock key invalidates the shares.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Example: waxseal unlock-key split --shares 5 --threshold 3
@@ -135,7 +135,7 @@ async fn split(client: &Client, args: &SplitArgs) -> Result<(), Failure> {
         Ok(())
     } else {
         output::line(
-            "\nto unlock a manager, enter the shares one at a time with `waxseal unlock --share`; \
+            "\nto unlock a manager, enter the shares one at a time with `waxseal unlock`; \
              rotating the unlock key invalidates them",
         )
     }

@@ -215,7 +215,8 @@ fn check_conflicts(state: &State, network: &Network) -> Result<(), ApiError> {
     if let Some(option) = network.misspelled_encryption() {
         let text =
             format!("the option {option} has no effect, so this network wouldn't be encrypted");
-        return Err(ApiError::bad_request(text).hint("use the option encrypted instead"));
+        return Err(ApiError::bad_request(text)
+            .hint("to encrypt it, use --opt encrypted; otherwise, remove the option"));
     }
     // A warning wouldn't be enough, because the Docker CLI doesn't print this route's warnings.
     let mut faults = state.encryption_faults(network).into_iter();

@@ -274,7 +274,7 @@ pub(super) fn entry(code: Code) -> Entry {
         Code::LowDiskSpace => (Critical, Host, "", "A disk is full or failing",
             "free up space on that disk, or repair it; you don't need to restart the daemon"),
         Code::MemoryUnprotected => (Notice, Host, "",
-            "Memory isn't fully protected", 
+            "Memory isn't fully protected",
             "boot that host with Linux 5.14 or later and the parameter secretmem.enable=1"),
         Code::ReadDetectionOff => (Warning, Host, "", "A node can't detect reads",
             "on that node, raise fs.inotify.max_user_instances or fs.inotify.max_user_watches \
@@ -360,8 +360,8 @@ pub(super) fn entry(code: Code) -> Entry {
             "upgrade that node's Docker Engine to 24.0.3 or later"),
         Code::NetworkEncryptionIncompatible => (Warning, Admin, "node ls",
             "Some engines can't exchange encrypted traffic",
-            "upgrade the listed engines to the latest release of their major version; the fix is in \
-             25.0.15, 28.3.0, and 29.2.1"),
+            "upgrade the listed engines to 25.0.15, 28.3.0, 29.2.1, or a later release of the same \
+             major version"),
         Code::AuditLogIncomplete => (Warning, Host, "manager ls", "A manager lacks audit records",
             "start the other managers, which may have the records"),
         Code::AuditLogShort => (Warning, Admin, "audit ls",

@@ -65,8 +65,8 @@ pub(crate) fn encryption_finding(
                  {nodes} and the other engines"
             );
             finding(Code::NetworkEncryptionIncompatible, text).fix(format!(
-                "upgrade Docker Engine on {nodes} to the latest release of its major version; the fix \
-                 is in 25.0.15, 28.3.0, and 29.2.1"
+                "upgrade Docker Engine on {nodes} to 25.0.15, 28.3.0, 29.2.1, or a later release of \
+                 the same major version"
             ))
         }
     };

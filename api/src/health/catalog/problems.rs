@@ -140,7 +140,7 @@ pub(crate) fn steps(cause: &Cause) -> Vec<String> {
     }
 }
 
-/// Returns true if the steps for a cause name the host to take them on, which isn't the node's own.
+/// Returns true if the fix for a cause must be applied on another host.
 pub(crate) fn is_fixed_elsewhere(cause: &Cause) -> bool {
     matches!(
         cause,

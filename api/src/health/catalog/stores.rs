@@ -62,7 +62,7 @@ pub(crate) fn source_fix(cause: Cause, settings: SourceSettings<'_>) -> String {
         Cause::UnexpectedResponse => &format!(
             "Waxseal can't classify this error, so \
              read the log of the server or proxy at the address in {shown}"),
-        Cause::UnknownRefusal => 
+        Cause::UnknownRefusal =>
             "Waxseal can't classify this error, so \
              read the server's log, or for a public CA, its status page",
 
@@ -152,10 +152,11 @@ pub(crate) fn source_fix(cause: Cause, settings: SourceSettings<'_>) -> String {
             "remove secret-command-user from daemon.json, and reload the daemon",
         Cause::ProgramNotStarted =>
             "make sure that the program exists on every manager, and that this user can run it",
-        Cause::ProgramTimedOut | Cause::ProgramFailed =>
-            "Waxseal can't classify this error, so \
-             read the program's error output, which waxseal secret \
-             create and waxseal secret refresh show to administrators",
+        Cause::ProgramTimedOut =>
+            "run the program on the leader to see what it waits for, such as input or a server",
+        Cause::ProgramFailed =>
+            "Waxseal can't classify this error, so read the program's error output, which waxseal \
+             secret create and waxseal secret refresh show to administrators",
 
         Cause::WrongDirectory => "add a source with the directory URL that the CA documents",
         Cause::BindingRequired => &format!("{update} --eab-id ID --eab-key-file FILE"),
@@ -178,7 +179,7 @@ pub(crate) fn source_fix(cause: Cause, settings: SourceSettings<'_>) -> String {
         Cause::DnsChallengeFailed => &format!(
             "check the record that the DNS program adds, and if it arrives late, {update} \
              --dns-wait DURATION"),
-        Cause::OrderDelayed => 
+        Cause::OrderDelayed =>
             "wait until the CA accepts orders again, unless its message asks you to do something",
         Cause::WeeklyLimit => &format!(
             "wait, or if the CA allows more certificates, {update} --weekly-limit COUNT"),

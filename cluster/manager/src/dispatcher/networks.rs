@@ -24,7 +24,7 @@ use waxseal_wire::swarmkit::{EncryptionKey, SessionMessage};
 const MESH_PAUSE: Duration = Duration::from_secs(3);
 /// Delay before the message about a new routing mesh is repeated.
 const REPEAT_AFTER: Duration = Duration::from_secs(5);
-/// How often to check whether a node that can't encrypt the routing mesh can leave it.
+/// How often to check whether a node that can't encrypt the routing mesh must leave it.
 const CLEARTEXT_INTERVAL: Duration = Duration::from_secs(2);
 /// Label that makes the repeated message unique, since engines ignore identical messages. Only the
 /// node itself sees it.
@@ -86,9 +86,8 @@ impl NetworkUpdates {
             tracing::error!(node = %node.id, %fault, "not sending networks that the node would fail to process");
             attachments.clear();
         }
-        let ingress = state.ingress_network();
-        let is_cleartext = ingress.is_some_and(|it| state.would_send_cleartext(it, node));
-        self.recheck_at = is_cleartext.then(|| Instant::now() + CLEARTEXT_INTERVAL);
+        self.recheck_at =
+            (state.cannot_encrypt_ingress(node)).then(|| Instant::now() + CLEARTEXT_INTERVAL);
         if state.withholds_ingress(node) {
             attachments.retain(|attachment| !attachment.network().spec().ingress);
         }

@@ -8,7 +8,9 @@ use crate::{
     networks::{EncryptionFault, Exposure},
     objects::{
         Availability, CreateNetwork, Driver, Network, NetworkAttachmentConfig, NetworkSpec,
-        NodeObservation, NodeState, ObserveNodes, ServiceSpec, command::Op,
+        NodeObservation, NodeState, ObserveNodes, ServiceSpec,
+        command::Op,
+        nodes::{PLUGIN_ENGINE, PLUGIN_ENGINE_OFFLINE},
     },
     plan::{
         homes::tests::{crash, set_availability, volume},
@@ -119,6 +121,26 @@ fn a_single_host_keeps_running_its_tasks() {
     assert!(faults(&world)[0].would_send_cleartext());
     world.add_node(engine_node("n2"));
     assert_eq!(exposure(&world), Some(Exposure::Cleartext));
+}
+
+#[test]
+fn an_old_engine_is_not_alone_while_another_engine_restarts() {
+    let mut world = cluster(7789, false, &[OLD, NEW]);
+    let mut node = engine_node("n2");
+    let mut plugins = engine(&mut node).plugins.iter_mut();
+    plugins.find(|it| it.name == PLUGIN_ENGINE).unwrap().name = PLUGIN_ENGINE_OFFLINE.to_owned();
+    let nodes = vec![NodeObservation {
+        node_id: node.id,
+        description: node.description,
+        ..NodeObservation::default()
+    }];
+    world.apply(Op::ObserveNodes(ObserveNodes { nodes }));
+    world.add_service(encrypted(replicated("web", 1)));
+    world.run();
+    assert_eq!(
+        (world.running("web"), exposure(&world)),
+        (0, Some(Exposure::Prevented))
+    );
 }
 
 #[test]

@@ -333,7 +333,7 @@ fn a_manager_that_is_cut_off_does_not_blame_the_cluster() -> Result<()> {
             ];
             ensure!(!blames.iter().any(|it| text.contains(it)), "{text}");
             ensure!(
-                text.contains("cut off") || text.contains("none that this manager can reach"),
+                text.contains("may still work") || text.contains("may be cut off"),
                 "{text}"
             );
         }
