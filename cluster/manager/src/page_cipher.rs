@@ -222,7 +222,7 @@ mod tests {
             next_nonce: AtomicU64::new(0),
         };
         let weakness = cipher.weakness().unwrap();
-        assert!(weakness.contains("secretmem.enable=1"), "{weakness}");
+        assert!(weakness.contains("memfd_secret"), "{weakness}");
         assert_eq!(cipher.open(&cipher.seal(b"x")).as_slice(), b"x");
     }
 }

@@ -347,7 +347,7 @@ mod tests {
         removed.set_node(MANAGER, None);
         assert!(unlock(&mut removed, 1001, KEY, "192.0.2.1").contains("not enrolled"));
         run(&mut state, Op::SetPeerUnlock(SetPeerUnlock::default())).unwrap();
-        assert!(unlock(&mut state, 1001, KEY, "192.0.2.1").contains("--enable"));
+        assert!(unlock(&mut state, 1001, KEY, "192.0.2.1").contains("peer unlock is disabled"));
         assert!(state.node(MANAGER).unwrap().machine.is_none());
         assert_matches!(
             run(&mut state, enrol(MANAGER)),

@@ -70,7 +70,7 @@ fn joins_are_refused_with_their_reason() -> Result<()> {
         });
         let said = refused(&node, &token, &address)?;
         ensure!(
-            said.contains("the TLS handshake failed") && said.contains("check that a manager"),
+            said.contains("the TLS handshake failed") && said.contains("belongs to a manager"),
             "{said}"
         );
         ensure!(

@@ -95,6 +95,19 @@ fn a_manager_saves_its_data_before_it_leaves() {
 }
 
 #[test]
+fn the_fix_for_a_failed_start_fits_the_failure() {
+    for (failure, step) in [
+        (StartFailure::CorruptLog, "--recover-log"),
+        (StartFailure::Disk, "check the disk"),
+        (StartFailure::NotReachable, "--advertise-addr"),
+    ] {
+        let copy = StateCopy::Only;
+        let fix = fix(&Cause::Failed { failure, copy });
+        assert!(fix.contains(step), "{fix}");
+    }
+}
+
+#[test]
 fn the_only_copy_of_the_state_is_never_to_be_removed() {
     let failed = |copy| {
         fix(&Cause::Failed {

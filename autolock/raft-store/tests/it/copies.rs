@@ -170,7 +170,10 @@ fn a_truncated_log_is_opened_only_if_the_operator_requests_it() {
         fs::remove_file(&third).unwrap();
         let refused = open_in(dir).unwrap_err();
         assert_matches!(refused, StoreError::Corrupt { .. });
-        assert!(refused.to_string().contains("--recover-log"), "{refused}");
+        assert!(
+            refused.to_string().contains("the segment is missing"),
+            "{refused}"
+        );
         let recover = || StoreOptions {
             recover: true,
             ..options_for_copies(dir, MINUTES)

@@ -60,7 +60,6 @@ fn fails(dir: &Path) -> StoreError {
 /// Returns the file name and offset from a corruption error.
 #[track_caller]
 fn corrupt_at(err: StoreError) -> (String, u64) {
-    assert!(err.to_string().contains("--recover-log"), "says what to do");
     match err {
         StoreError::Corrupt { file, offset, .. } => (
             file.file_name().unwrap().to_str().unwrap().to_owned(),

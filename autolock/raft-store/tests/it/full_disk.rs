@@ -208,7 +208,7 @@ fn after_a_failed_write_the_log_can_only_be_read() {
             append(&mut log, 1..5, 100).await.unwrap();
             disk.set_fault(Some((fault, "log-")));
             let err = append(&mut log, [5], 100).await.unwrap_err();
-            assert!(text(&err).contains("check the disk"), "{}", text(&err));
+            assert!(text(&err).contains("/sim/log-"), "{}", text(&err));
             disk.set_fault(None);
             // The disk works again, but its contents are unknown.
             append(&mut log, [6], 100).await.unwrap_err();

@@ -113,10 +113,12 @@ fn the_log_survives_a_kill_during_a_purge_and_a_power_failure_during_the_restart
 /// Earlier releases could discard the old key just before the purge reached the disk.
 #[test]
 fn recovery_opens_a_log_whose_old_key_was_discarded_too_early() {
+    // The daemon suggests recovery only for a segment.
+    let is_segment = |file: &std::path::Path| file.extension().is_some_and(|it| it == "seg");
     let dir = tempfile::tempdir().unwrap();
     ready_to_purge(&mut open(options(dir.path(), 1, &[])).unwrap());
     let err = open::<TypeConfig>(options(dir.path(), 2, &[])).unwrap_err();
-    assert!(err.to_string().contains("--recover-log"), "{err}");
+    assert_matches!(err, StoreError::UnknownKey { file, .. } if is_segment(&file));
     let recover = |current| StoreOptions {
         recover: true,
         ..options(dir.path(), current, &[])
@@ -124,7 +126,7 @@ fn recovery_opens_a_log_whose_old_key_was_discarded_too_early() {
     // Recovery with the wrong key file doesn't change any files.
     let before = files(dir.path()).unwrap();
     let err = open::<TypeConfig>(recover(3)).unwrap_err();
-    assert!(!err.to_string().contains("--recover-log"), "{err}");
+    assert_matches!(err, StoreError::UnknownKey { file, .. } if !is_segment(&file));
     assert_eq!(files(dir.path()).unwrap(), before);
     let mut opened = open::<TypeConfig>(recover(2)).unwrap();
     assert_eq!(run(read(&mut opened.log, 36..)).len(), 4);

@@ -206,7 +206,9 @@ impl Ca {
         // 2. Check that the clock is reliable enough to date a certificate.
         if let Some(trouble) = self.core.leader_client.time().signing_blocked() {
             tracing::error!(%trouble, "certificate signing is blocked");
-            return Err(Status::failed_precondition(trouble));
+            return Err(Status::failed_precondition(format!(
+                "{trouble}; check the manager's clock and correct it if it is wrong, or wait 2 min"
+            )));
         }
         // 3. Enforce a limited token's restrictions, but only if its secret is correct.
         let address = peer.address.ip().to_canonical();

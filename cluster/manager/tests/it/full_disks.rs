@@ -40,7 +40,7 @@ async fn a_follower_with_a_full_disk_waits_for_space() {
             .any(|member| member.raft_id == full.raft_id && !member.writable)
     );
     let warnings = format!("{:?}", full.manager().problems());
-    assert!(warnings.contains("others_can_write: true"), "{warnings}");
+    assert!(warnings.contains("use another manager"), "{warnings}");
     full.disk.set_capacity(None);
     group.all_have(&ids).await;
     wait_until(|| keeps_quorum(&members(), healthy)).await;

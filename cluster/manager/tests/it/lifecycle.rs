@@ -208,7 +208,10 @@ async fn a_log_that_cannot_be_written_is_a_failure_with_its_cause() {
     world.disk.set_fault(Some((fault, "log-")));
     assert!(create_secret(&manager, "s1", 10).await.is_err());
     let cause = timeout(DEADLINE, failure).await.unwrap().unwrap();
-    assert!(cause.to_string().contains("check the disk"), "{cause}");
+    assert!(
+        cause.to_string().contains("cannot write /sim/log-"),
+        "{cause}"
+    );
     assert_eq!(manager.read(|state| state.secrets().count()), 0);
     manager.shutdown(DEADLINE).await;
 }

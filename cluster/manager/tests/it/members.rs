@@ -41,7 +41,7 @@ async fn an_unreachable_manager_does_not_join() {
     };
     assert!(!should_retry, "a rejected join must not be retried");
     assert!(
-        reason.contains("127.0.0.1:1") && reason.contains("--advertise-addr"),
+        reason.contains("127.0.0.1:1 could not be reached"),
         "{reason}"
     );
     assert_eq!(group.sites[0].manager().raft.members().len(), 1);

@@ -156,7 +156,7 @@ impl Cluster {
         let mut warnings = member.status.warning_details.iter();
         // This warning means that a rejoin is in progress, unless it suggests `node rejoin`.
         let is_waiting = warnings.any(|warning| {
-            warning.code == WarningCode::RejoinPending && !warning.message.contains("node rejoin")
+            warning.code == WarningCode::RejoinPending && !warning.fix.contains("node rejoin")
         });
         if is_stranded && !is_waiting {
             report(self.rejoin_with_token(name));

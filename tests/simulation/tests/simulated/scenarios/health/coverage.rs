@@ -22,6 +22,8 @@ const NOT_SIMULATED: &[Code] = &[
     Code::OverlaySourceDiffers,
     Code::IngressNetworkFull,
     Code::NetworkKeysWaiting,
+    Code::NetworkEncryptionUnsupported,
+    Code::NetworkEncryptionIncompatible,
     Code::TakeoverUnfinished,
     Code::NodeCaRejected,
     // These describe the real kernel and file system.

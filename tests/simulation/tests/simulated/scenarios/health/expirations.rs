@@ -56,9 +56,10 @@ fn a_forecast_lists_only_what_nobody_renews() -> Result<()> {
         // 3. Nobody replaces the root automatically.
         later.lacks(Code::NodeCaExpiring)?;
         let doctor = Doctor::with(&manager, "--at 401d");
-        let found = doctor.finds(Code::NodeCaExpiring, Critical, "cluster", "replace")?;
+        let step = "waxseal ca rotate";
+        let found = doctor.finds(Code::NodeCaExpiring, Critical, "cluster", step)?;
         manager.cli.ok_line("ca rotate")?;
-        found.says("`waxseal ca rotate`")?.clears()?;
+        found.clears()?;
         doctor.is_green()
     })
 }
