@@ -7,14 +7,16 @@ use time::Duration;
 use crate::{
     networks::{EncryptionFault, Exposure},
     objects::{
-        Availability, CreateNetwork, Driver, Network, NetworkAttachmentConfig, NetworkSpec,
-        NodeObservation, NodeState, ObserveNodes, ServiceSpec,
+        Availability, CreateNetwork, Driver, Network, NetworkAttachmentConfig, NetworkSpec, Node,
+        NodeObservation, NodeState, ObserveNodes, PluginDescription, ServiceSpec,
         command::Op,
-        nodes::{PLUGIN_ENGINE, PLUGIN_ENGINE_OFFLINE},
+        nodes::{PLUGIN_ENGINE_OFFLINE, PLUGIN_TYPE},
     },
     plan::{
         homes::tests::{crash, set_availability, volume},
-        testing::{World, container, engine, engine_node, global, replicated, task_spec},
+        testing::{
+            World, container, engine, engine_node, global, native_node, replicated, task_spec,
+        },
     },
     testing::annotations,
 };
@@ -55,13 +57,17 @@ fn cluster(port: u32, ingress: bool, versions: &[&str]) -> World {
 fn install(world: &mut World, id: &str, version: &str) {
     let mut node = engine_node(id);
     engine(&mut node).engine_version = version.to_owned();
+    describe(world, node);
+    world.run_for(Duration::MINUTE);
+}
+
+fn describe(world: &mut World, node: Node) {
     let nodes = vec![NodeObservation {
-        node_id: id.to_owned(),
+        node_id: node.id,
         description: node.description,
         ..NodeObservation::default()
     }];
     world.apply(Op::ObserveNodes(ObserveNodes { nodes }));
-    world.run_for(Duration::MINUTE);
 }
 
 fn encrypted(mut spec: ServiceSpec) -> ServiceSpec {
@@ -112,6 +118,7 @@ fn a_task_runs_only_where_its_traffic_is_known_to_be_encrypted() {
 #[test]
 fn a_single_host_keeps_running_its_tasks() {
     let mut world = cluster(7789, false, &[OLD]);
+    describe(&mut world, native_node("manager"));
     world.add_service(encrypted(replicated("web", 1)));
     world.run();
     assert_eq!(
@@ -126,15 +133,13 @@ fn a_single_host_keeps_running_its_tasks() {
 #[test]
 fn an_old_engine_is_not_alone_while_another_engine_restarts() {
     let mut world = cluster(7789, false, &[OLD, NEW]);
-    let mut node = engine_node("n2");
-    let mut plugins = engine(&mut node).plugins.iter_mut();
-    plugins.find(|it| it.name == PLUGIN_ENGINE).unwrap().name = PLUGIN_ENGINE_OFFLINE.to_owned();
-    let nodes = vec![NodeObservation {
-        node_id: node.id,
-        description: node.description,
-        ..NodeObservation::default()
-    }];
-    world.apply(Op::ObserveNodes(ObserveNodes { nodes }));
+    describe(&mut world, native_node("manager"));
+    let mut node = native_node("n2");
+    engine(&mut node).plugins.push(PluginDescription {
+        r#type: PLUGIN_TYPE.to_owned(),
+        name: PLUGIN_ENGINE_OFFLINE.to_owned(),
+    });
+    describe(&mut world, node);
     world.add_service(encrypted(replicated("web", 1)));
     world.run();
     assert_eq!(
