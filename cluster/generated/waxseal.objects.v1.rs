@@ -871,7 +871,7 @@ pub struct VersionHistory {
     /// cleared. Requires feature level 19.
     #[prost(uint64, tag = "440")]
     pub supplied_in: u64,
-    /// When the current data last became different. Requires feature level 19.
+    /// When the data last changed. Requires feature level 19.
     #[prost(message, optional, tag = "505")]
     pub changed_at: ::core::option::Option<::prost_types::Timestamp>,
 }
