@@ -12,7 +12,7 @@ pub(super) const MAKE_WORKER: &str =
     "to make this node a worker instead, run waxseal node demote NODE on another manager";
 pub(super) const UNDO_DOCKER_PROMOTION: &str = "to undo the promotion, run docker node rm --force \
     on a manager, run docker swarm leave on this node, and join again as a worker";
-/// Leaving erases a manager's log, which may be newer than the one that the cluster continued from.
+/// Leaving erases a manager's log, which may have changes that the rest of the cluster lacks.
 const SAVE_FIRST: &str = "if the cluster was restored or recovered, this manager may have the only \
     copy of newer data, so first run waxseal node export-values FILE, and copy the data directory";
 const CHECK_MANAGERS: &str = "make sure that a majority of the managers is running and unlocked, \
