@@ -15,7 +15,7 @@ use ghash::{Block, GHash, universal_hash::UniversalHash};
 use ring::aead::{self, AES_256_GCM, LessSafeKey, Nonce, UnboundKey};
 use zeroize::Zeroizing;
 
-use crate::scrub_stack;
+use crate::scrub::scrub_stack;
 
 /// Length of an authentication tag in bytes.
 pub const TAG_LEN: usize = 16;

@@ -35,7 +35,7 @@ pub enum FormatError {
         /// The part that was being read.
         what: &'static str,
         /// ID of the missing key.
-        dek_id: crate::DekId,
+        dek_id: crate::keys::DekId,
     },
     /// The tag doesn't match the data, its position, or the key.
     #[error("{what} failed authentication")]

@@ -17,7 +17,7 @@ use zeroize::Zeroizing;
 use crate::aead::{HEADER_NONCE, TAG_LEN};
 use crate::codec::{self, FormatError, Reader};
 use crate::keys::{Kek, KeyCheck, SALT_LEN};
-use crate::{UNLOCK_KEY_LEN, UnlockKey};
+use crate::{UnlockKey, unlock::unlock_key::UNLOCK_KEY_LEN};
 
 /// The format version that this binary writes.
 pub const MACHINE_FILE_FORMAT: u16 = 1;

@@ -8,9 +8,13 @@ use std::{
 };
 
 use waxseal_autolock::{
-    Entry, EntryKind, MAX_SAVED_KEYS_BYTES, MAX_SHARES, SavedText,
     backup::{Identity, read_passphrases},
-    saved_text, sealed_file,
+    sealed_file,
+    unlock::{
+        saved_keys::{MAX_SAVED_KEYS_BYTES, saved_text},
+        saved_text::{Entry, EntryKind, SavedText},
+        shares::MAX_SHARES,
+    },
 };
 use waxseal_ca::import::{self, ImportError, MAX_FILE_BYTES, SigningPair, SigningPairError};
 use waxseal_cluster::shell_word;

@@ -7,7 +7,7 @@ use waxseal_api::{
     ClusterError,
     health::{fix, repair, with_fix},
 };
-use waxseal_autolock::OpenError;
+use waxseal_autolock::key_file::OpenError;
 use waxseal_cluster::{
     chain_text,
     problem::{Obstacle, Problem, StartFailure},

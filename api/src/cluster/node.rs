@@ -16,7 +16,7 @@ use waxseal_api_types::{
 pub use waxseal_api_types::{WarningCode, status::HostEngine, unlock::ShareProgress};
 pub use waxseal_autolock::LocalNodeState;
 use waxseal_autolock::backup::FileKey;
-use waxseal_ca::{JoinToken, rotation::UnsignedRoot};
+use waxseal_ca::{JoinToken, authority::rotation::UnsignedRoot};
 use waxseal_cluster::{
     SignerProbe,
     objects::{ClusterSpec, ContainerSpec, GenericResource, NodeReport},
@@ -127,7 +127,7 @@ pub trait NodeControl: Send + Sync {
         share: Zeroizing<String>,
     ) -> Result<ShareProgress, ClusterError>;
     /// Returns a locked manager's progress in collecting shares, or `None` if it has none.
-    fn collected_shares(&self) -> Option<waxseal_autolock::ShareProgress>;
+    fn collected_shares(&self) -> Option<waxseal_autolock::unlock::shares::ShareProgress>;
     /// Waits until the configured unlock methods would work after a restart, on `new_manager` if it
     /// is given, or else on every reachable manager.
     async fn wait_until_unlockable(&self, new_manager: Option<String>) -> Result<(), ClusterError>;

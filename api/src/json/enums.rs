@@ -155,7 +155,7 @@ shared_enums! {
     LimitedTokenStatus => join_tokens::TokenStatus {
         Open, Reserved, Spent, Expired, Revoked, ReplacedRoot,
     }
-    waxseal_ca::rotation::Progress => ca::RotationState {
+    waxseal_ca::authority::rotation::Progress => ca::RotationState {
         Done, Queued, Asked, Renewing, Silent, Failed, Away, NeverSeen, Quarantined,
     }
     Progress => identity::IdentityState { Current, Renewing, Waiting, Expired, Stopping }

@@ -9,7 +9,7 @@ use tokio::sync::broadcast;
 use tokio_util::sync::CancellationToken;
 use waxseal_async_impl::async_impl;
 use waxseal_autolock::UnlockKey;
-use waxseal_ca::{JoinToken, RootAuthority, rotation::UnsignedRoot};
+use waxseal_ca::{JoinToken, RootAuthority, authority::rotation::UnsignedRoot};
 use waxseal_cluster::{
     Applied, ChangeRecord, FEATURE_LEVEL, NETWORKS_LEVEL, NewCluster, PlainCipher, SignerProbe,
     State, feature_level_plugin, new_cluster, new_id,
@@ -656,7 +656,7 @@ impl NodeControl for FakeCluster {
         Err(ClusterError::NotManager)
     }
 
-    fn collected_shares(&self) -> Option<waxseal_autolock::ShareProgress> {
+    fn collected_shares(&self) -> Option<waxseal_autolock::unlock::shares::ShareProgress> {
         None
     }
 

@@ -27,7 +27,7 @@ use waxseal_autolock::{
     backup::{
         ClusterMark, FileKey, Recipient, SealWriter, check_passphrase_cost, seal_marked_header,
     },
-    scrub_stack,
+    scrub::scrub_stack,
 };
 use waxseal_cluster::{
     FEATURE_LEVEL, FrozenState,

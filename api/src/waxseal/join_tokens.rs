@@ -9,7 +9,7 @@ use waxseal_api_types::{
     Concealed,
     join_tokens::{JoinToken, JoinTokenRequest, NewJoinToken, Reservation},
 };
-use waxseal_ca::{BundleDigest, generate_limited, token::TOKEN_SECRET_BYTES};
+use waxseal_ca::{BundleDigest, generate_limited, node::token::TOKEN_SECRET_BYTES};
 use waxseal_cluster::{
     Lookup, State as ClusterState,
     objects::{CreateJoinToken, LimitedToken, NodeRole, RevokeJoinToken, command::Op},

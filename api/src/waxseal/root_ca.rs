@@ -13,7 +13,7 @@ use waxseal_api_types::ca::{
 };
 use waxseal_ca::{
     BundleDigest, CaKind, CaValidity, IssuerInfo, Role,
-    rotation::{self, Contact, Kind, Member, Plan, Progress, Wait},
+    authority::rotation::{self, Contact, Kind, Member, Plan, Progress, Wait},
 };
 use waxseal_cluster::{
     RotationOptions, SigningCa, counted, date_time,

@@ -10,7 +10,10 @@ use waxseal_api_types::unlock::{
     DeliveredKey, EnrolledManager, PeerUnlock, PeerUnlockRequest, PeerUnlocked, ShareProgress,
     ShareRequest, SplitRequest, UnlockShares, Unlocked,
 };
-use waxseal_autolock::{ShareOwner, UnlockKey, split};
+use waxseal_autolock::{
+    UnlockKey,
+    unlock::shares::{ShareOwner, split},
+};
 use waxseal_cluster::{
     hostname,
     objects::{

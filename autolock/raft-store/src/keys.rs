@@ -2,7 +2,7 @@
 
 use parking_lot::RwLock;
 
-use waxseal_autolock::{Dek, DekId, DekRing};
+use waxseal_autolock::keys::{Dek, DekId, DekRing};
 
 /// The shared key ring. A rotation applies to the log and the snapshots at the same time.
 #[derive(Debug)]

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use waxseal_autolock::{DekRing, Owner};
+use waxseal_autolock::{Owner, keys::DekRing};
 
 use crate::{Disk, OsDisk};
 

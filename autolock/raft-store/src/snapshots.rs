@@ -11,8 +11,13 @@ use std::time::Instant;
 
 use prost::Message as _;
 use waxseal_autolock::{
-    CHUNK_HEADER_LEN, ChunkHeader, ChunkKind, Dek, DekId, FormatError, MAX_CHUNK_BYTES, Owner,
-    SNAPSHOT_HEADER_LEN, SnapshotCipher, SnapshotHeader, TAG_LEN, Tag,
+    FormatError, Owner,
+    aead::{TAG_LEN, Tag},
+    keys::{Dek, DekId},
+    raft::snapshot::{
+        CHUNK_HEADER_LEN, ChunkHeader, ChunkKind, MAX_CHUNK_BYTES, SNAPSHOT_HEADER_LEN,
+        SnapshotCipher, SnapshotHeader,
+    },
 };
 use zeroize::Zeroizing;
 

@@ -6,7 +6,10 @@
 use zeroize::Zeroizing;
 
 use super::{Identity, ParseKeyError, Recipient};
-use crate::{Entry, EntryKind, SavedText, SavedTextError, saved_text};
+use crate::unlock::{
+    saved_keys::saved_text,
+    saved_text::{Entry, EntryKind, SavedText, SavedTextError},
+};
 
 /// Length of an X25519 recipient. Other key types that start with `age1` are longer.
 const RECIPIENT_CHARS: usize = 62;

@@ -9,7 +9,7 @@ use chacha20poly1305::{
 use zeroize::Zeroizing;
 
 use super::header::FileKey;
-use crate::scrub_stack;
+use crate::scrub::scrub_stack;
 
 const CHUNK_BYTES: usize = 64 * 1024;
 const TAG_BYTES: usize = 16;

@@ -62,7 +62,8 @@ pub struct KeyFileHeader {
     pub cluster_id: String,
     /// The node ID. Empty until the node has been accepted.
     pub node_id: String,
-    /// The unlock key epoch, which is tracked even without a key. See [`crate::UnlockState`].
+    /// The unlock key epoch, which is tracked even without a key. See
+    /// [`UnlockState`](crate::unlock::key_change::UnlockState).
     pub kek_epoch: u64,
 }
 

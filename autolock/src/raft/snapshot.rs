@@ -16,7 +16,10 @@
 
 use crate::aead::{Aad, HEADER_NONCE, Sealer, TAG_LEN, Tag, counter_nonce};
 use crate::codec::{self, FormatError, PREAMBLE_LEN, Reader};
-use crate::{Dek, DekId, DekRing, Owner};
+use crate::{
+    Owner,
+    keys::{Dek, DekId, DekRing},
+};
 
 /// The format version that this binary writes.
 pub const SNAPSHOT_FORMAT: u16 = 1;

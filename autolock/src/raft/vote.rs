@@ -16,7 +16,10 @@ use zeroize::Zeroizing;
 use crate::aead::{HEADER_NONCE, TAG_LEN};
 use crate::codec::{self, FormatError, PREAMBLE_LEN, Reader};
 use crate::keys::SALT_LEN;
-use crate::{Dek, DekId, DekRing, Owner};
+use crate::{
+    Owner,
+    keys::{Dek, DekId, DekRing},
+};
 
 /// The format version that this binary writes.
 pub const SLOT_FORMAT: u16 = 1;

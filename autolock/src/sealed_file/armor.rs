@@ -3,7 +3,7 @@
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 
 use super::{FORMAT, MAX_FILE_BYTES, SealedFileError, is_name};
-use crate::{backup::Recipient, saved_text};
+use crate::{backup::Recipient, unlock::saved_keys::saved_text};
 
 const BEGIN: &str = "-----BEGIN WAXSEAL SEALED SECRET-----";
 const END: &str = "-----END WAXSEAL SEALED SECRET-----";

@@ -19,7 +19,7 @@ use zeroize::Zeroizing;
 use crate::backup::{
     FileKey, Header, HeaderError, Identity, OpenReader, Recipient, SealWriter, seal_header,
 };
-use crate::scrub_stack;
+use crate::scrub::scrub_stack;
 use armor::Armor;
 pub use armor::is_sealed;
 

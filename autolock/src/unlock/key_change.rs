@@ -66,7 +66,8 @@ impl KeyChange {
         self != Self::Nothing
     }
 
-    /// Returns whether the file also gets a new DEK (see [`KeyFile::rotate_dek`](crate::KeyFile)).
+    /// Returns whether the file also gets a new DEK (see
+    /// [`KeyFile::rotate_dek`](crate::key_file::KeyFile)).
     pub fn rotates_dek(self) -> bool {
         matches!(self, Self::RewrapAndRotateDek | Self::SealAndRotateAll)
     }

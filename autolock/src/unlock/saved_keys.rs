@@ -4,7 +4,13 @@
 
 use zeroize::Zeroizing;
 
-use crate::{ParseUnlockKeyError, SavedText, SavedTextError, UNLOCK_KEY_PREFIX, UnlockKey};
+use crate::{
+    UnlockKey,
+    unlock::{
+        saved_text::{SavedText, SavedTextError},
+        unlock_key::{ParseUnlockKeyError, UNLOCK_KEY_PREFIX},
+    },
+};
 
 /// Maximum size in bytes of the text that holds saved keys.
 pub const MAX_SAVED_KEYS_BYTES: usize = 64 * 1024;

@@ -5,8 +5,8 @@
 
 use zeroize::Zeroizing;
 
+use crate::unlock::saved_keys::{MAX_SAVED_KEYS_BYTES, saved_text};
 use crate::unlock::shares::ENCODED_LEN;
-use crate::{MAX_SAVED_KEYS_BYTES, saved_text};
 
 const BYTE_ORDER_MARK: char = '\u{feff}';
 

@@ -22,7 +22,7 @@ use sha2::{Digest, Sha256};
 use subtle::ConstantTimeEq;
 use zeroize::{Zeroize, Zeroizing};
 
-use crate::{UNLOCK_KEY_LEN, UnlockKey};
+use crate::{UnlockKey, unlock::unlock_key::UNLOCK_KEY_LEN};
 
 /// Maximum number of shares in one split.
 pub const MAX_SHARES: u8 = 16;

@@ -191,7 +191,9 @@ mod tests {
 
     use time::{Duration, OffsetDateTime};
     use tonic::Code;
-    use waxseal_ca::{PublicKeyDigest, RootAuthority, rotation::NewRoot, serial::Serial};
+    use waxseal_ca::{
+        PublicKeyDigest, RootAuthority, authority::rotation::NewRoot, x509::serial::Serial,
+    };
     use waxseal_cluster::{
         PlainCipher, RotationOptions, abort_rotation,
         objects::{

@@ -11,7 +11,7 @@ use std::{
 use futures::future::BoxFuture;
 use tokio::sync::broadcast;
 use tokio_util::sync::CancellationToken;
-use waxseal_autolock::{DekRing, Owner};
+use waxseal_autolock::{Owner, keys::DekRing};
 use waxseal_ca::{CertificateExpiry, Clock, LiveTls};
 use waxseal_cluster::{
     ChangeRecord, State,

@@ -5,7 +5,7 @@ use std::{path::PathBuf, sync::Arc};
 use futures::future::BoxFuture;
 use parking_lot::RwLock;
 use tokio::sync::broadcast;
-use waxseal_autolock::{DekRing, Owner};
+use waxseal_autolock::{Owner, keys::DekRing};
 use waxseal_ca::LiveTls;
 use waxseal_cluster::{PayloadCipher, State};
 use waxseal_raft::{StateMachine, offline};

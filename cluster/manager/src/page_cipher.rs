@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use memfd_secret::MemfdSecret;
 use rustix::mm::{Advice, MapFlags, ProtFlags};
-use waxseal_autolock::{NONCE_LEN, Sealer, TAG_LEN};
+use waxseal_autolock::aead::{NONCE_LEN, Sealer, TAG_LEN};
 use waxseal_cluster::PayloadCipher;
 use zeroize::{Zeroize, Zeroizing};
 

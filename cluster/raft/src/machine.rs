@@ -230,7 +230,10 @@ fn write_error(monitor: &Monitor, error: StoreError) -> io::Error {
 mod tests {
     use std::assert_matches;
 
-    use waxseal_autolock::{Dek, DekRing, Owner};
+    use waxseal_autolock::{
+        Owner,
+        keys::{Dek, DekRing},
+    };
     use waxseal_cluster::Wiped;
     use waxseal_raft_store::{StoreOptions, leader_id};
     use waxseal_test_disk::DangerSimDisk;

@@ -70,7 +70,7 @@ impl Monitor {
     ) -> Result<T, StoreError> {
         let work = move || {
             let done = work();
-            waxseal_autolock::scrub_registers();
+            waxseal_autolock::scrub::scrub_registers();
             done
         };
         match self.work.spawn_blocking(work).await {

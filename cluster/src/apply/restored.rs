@@ -8,7 +8,7 @@
 use std::{collections::BTreeSet, sync::Arc};
 
 use prost_types::Timestamp;
-use waxseal_ca::rotation::NewRoot;
+use waxseal_ca::authority::rotation::NewRoot;
 
 use super::effect::Effect;
 use crate::{

@@ -17,7 +17,7 @@ use std::ops::Range;
 
 use hmac::{Hmac, KeyInit, Mac};
 use sha2::Sha256;
-use waxseal_autolock::{NONCE_LEN, Sealer, TAG_LEN};
+use waxseal_autolock::aead::{NONCE_LEN, Sealer, TAG_LEN};
 use zeroize::Zeroizing;
 
 use super::{SEGMENT_BYTES, SealingKey, Tree};

@@ -222,7 +222,7 @@ fn listing<'a>(message: &str, mut names: impl Iterator<Item = &'a str>) -> Optio
 
 #[cfg(test)]
 mod tests {
-    use waxseal_ca::rotation::NewRoot;
+    use waxseal_ca::authority::rotation::NewRoot;
 
     use super::*;
     use crate::{

@@ -5,7 +5,7 @@ use std::num::NonZeroUsize;
 use time::{Duration, OffsetDateTime};
 use waxseal_ca::{
     IssuerInfo, PublicKeyDigest, Role,
-    rotation::{CertificateState, Contact, Kind, Laggards, Member, Options, View},
+    authority::rotation::{CertificateState, Contact, Kind, Laggards, Member, Options, View},
 };
 
 use crate::{

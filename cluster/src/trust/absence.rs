@@ -5,8 +5,9 @@
 use prost_types::Timestamp;
 use time::OffsetDateTime;
 use waxseal_ca::{
-    CaKind, CaValidity, chain_from_pem, peer_identity,
-    reclaim::{ReclaimRefusal, foresee_reclaim},
+    CaKind, CaValidity, chain_from_pem,
+    node::reclaim::{ReclaimRefusal, foresee_reclaim},
+    peer_identity,
 };
 
 use super::{

@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use time::OffsetDateTime;
-use waxseal_ca::{NodeIdentity, PublicKeyDigest, Role, TrustFloor, reclaim::KnownIssuer};
+use waxseal_ca::{NodeIdentity, PublicKeyDigest, Role, TrustFloor, node::reclaim::KnownIssuer};
 
 use super::{
     floor::has_former_manager,

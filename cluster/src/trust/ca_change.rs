@@ -4,8 +4,9 @@ use std::sync::Arc;
 
 use time::OffsetDateTime;
 use waxseal_ca::{
-    CaKind, CaValidity, IssuerInfo, PublicKeyDigest, TrustBundle, Verdict, Verifier, judge,
-    rotation::{Change, ChangeRefusal, CurrentCa, NewRoot, RequestedCa, decide_change},
+    CaKind, CaValidity, IssuerInfo, PublicKeyDigest, TrustBundle, Verdict, Verifier,
+    authority::rotation::{Change, ChangeRefusal, CurrentCa, NewRoot, RequestedCa, decide_change},
+    judge,
 };
 
 use super::{

@@ -9,8 +9,9 @@ use rcgen::{
 use time::Duration;
 use waxseal_ca::{
     BundleDigest, CertificateExpiry, Csr, JoinToken, JoinTokens, LiveTls, NodeKey, NodeProfile,
-    Purpose, Role, RootAuthority, Serial, chain_from_pem,
-    rotation::{self, Action},
+    Purpose, Role, RootAuthority, Serial,
+    authority::rotation::{self, Action},
+    chain_from_pem,
     test_util::ManualClock,
     verify_chain,
 };

@@ -1,7 +1,7 @@
 //! The options that control how a change to the node CA finishes.
 //!
 //! A root rotation stores them with the rotation, and any other change stores them with the
-//! previous issuers. `waxseal_ca::rotation::plan` applies them in the same way to both.
+//! previous issuers. `waxseal_ca::authority::rotation::plan` applies them in the same way to both.
 
 use prost_types::Timestamp;
 use time::{Duration, OffsetDateTime};

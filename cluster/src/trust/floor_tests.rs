@@ -4,7 +4,7 @@ use proptest::{
     test_runner::{Config, RngSeed},
 };
 use time::OffsetDateTime;
-use waxseal_ca::{NodeIdentity, Role, RootAuthority, Serial, rotation::NewRoot};
+use waxseal_ca::{NodeIdentity, Role, RootAuthority, Serial, authority::rotation::NewRoot};
 
 use super::*;
 use crate::{

@@ -3,7 +3,7 @@ use proptest::{
     prelude::*,
     test_runner::{Config, RngSeed},
 };
-use waxseal_ca::{RootAuthority, rotation::NewRoot};
+use waxseal_ca::{RootAuthority, authority::rotation::NewRoot};
 
 use super::*;
 use crate::{

@@ -1,12 +1,12 @@
 //! Records about nodes whose certificates are no longer valid, and the lifetimes of those records.
 //!
-//! `waxseal_ca::reclaim` decides whether a node may rejoin.
+//! `waxseal_ca::node::reclaim` decides whether a node may rejoin.
 
 use std::time::Duration;
 
 use prost_types::Timestamp;
 use time::OffsetDateTime;
-use waxseal_ca::{IssuerInfo, reclaim::KnownIssuer};
+use waxseal_ca::{IssuerInfo, node::reclaim::KnownIssuer};
 
 use super::signing_ca::SigningCa;
 use crate::{

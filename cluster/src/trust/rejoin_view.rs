@@ -1,9 +1,10 @@
-//! Exposes the cluster's state to `waxseal_ca::reclaim`, which decides whether a node may rejoin.
+//! Exposes the cluster's state to `waxseal_ca::node::reclaim`, which decides whether a node may
+//! rejoin.
 
 use time::OffsetDateTime;
 use waxseal_ca::{
     NodeIdentity, PublicKeyDigest, Serial,
-    reclaim::{
+    node::reclaim::{
         ChannelBinding, KnownCertificate, LastReclaim, ReclaimRecord, ReclaimTable, ReclaimView,
     },
 };

@@ -4,7 +4,7 @@ use prost_types::Timestamp;
 use time::OffsetDateTime;
 use waxseal_ca::{
     BundleDigest, CaKind, CaValidity, CertificateExpiry, IssuerInfo, IssuerRules, JoinToken,
-    JoinTokens, PublicKeyDigest, Role, TOKEN_SECRET_BYTES, rotation::NewRoot,
+    JoinTokens, PublicKeyDigest, Role, TOKEN_SECRET_BYTES, authority::rotation::NewRoot,
 };
 
 use super::{

@@ -27,7 +27,8 @@ use tokio_rustls::TlsConnector;
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 use tonic::body::Body;
 use waxseal_ca::{
-    Clock, LiveTls, NodeIdentity, PublicKeyDigest, TlsOptions, TrustBundle, reclaim::ChannelBinding,
+    Clock, LiveTls, NodeIdentity, PublicKeyDigest, TlsOptions, TrustBundle,
+    node::reclaim::ChannelBinding,
 };
 use waxseal_net::{connect_tcp, host_and_port};
 

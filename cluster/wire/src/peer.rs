@@ -4,7 +4,7 @@ use std::{net::SocketAddr, sync::Arc};
 
 use rustls::pki_types::CertificateDer;
 use tonic::{Request, Status};
-use waxseal_ca::{NodeIdentity, PublicKeyDigest, reclaim::ChannelBinding};
+use waxseal_ca::{NodeIdentity, PublicKeyDigest, node::reclaim::ChannelBinding};
 
 use crate::{Reason, tls::sealing::Sealing};
 

@@ -6,9 +6,11 @@ use std::io::Write;
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use sha2::{Digest, Sha256};
 use waxseal_autolock::{
-    CollectedShares, KeyFile, MachineFile, SHARE_PREFIX, Share,
     backup::{FileKey, Recipient, SealWriter, seal_header},
+    key_file::KeyFile,
+    machine_file::MachineFile,
     sealed_file,
+    unlock::shares::{CollectedShares, SHARE_PREFIX, Share},
 };
 use waxseal_ca::BundleDigest;
 

@@ -12,8 +12,14 @@ use std::{path::Path, sync::Arc};
 
 use openraft::{RaftLogReader, storage::RaftLogStorage};
 use waxseal_autolock::{
-    ChainLink, ChunkHeader, ChunkKind, DekRing, RecordHeader, RecordKind, SegmentCipher,
-    SegmentHeader, SnapshotHeader, record_disk_len, seal_slot,
+    keys::DekRing,
+    raft::{
+        segment::{
+            ChainLink, RecordHeader, RecordKind, SegmentCipher, SegmentHeader, record_disk_len,
+        },
+        snapshot::{ChunkHeader, ChunkKind, SnapshotHeader},
+        vote::seal_slot,
+    },
 };
 use waxseal_raft_store::{Disk, Entry, LogLimits, Member, Payload, PayloadError, StoreOptions};
 use waxseal_test_disk::DangerSimDisk;

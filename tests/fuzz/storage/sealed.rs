@@ -6,10 +6,22 @@
 use std::sync::LazyLock;
 
 use waxseal_autolock::{
-    CHUNK_HEADER_LEN, ChunkHeader, ChunkKind, Dek, DekRing, KeyFile, KeyFileHeader,
-    MAX_CHUNK_BYTES, Owner, RECORD_HEADER_LEN, RaftKeys, RecordHeader, RecordKind,
-    SEGMENT_HEADER_LEN, SNAPSHOT_HEADER_LEN, SegmentHeader, SegmentId, SnapshotHeader, TAG_LEN,
-    UNLOCK_KEY_LEN, UnlockKey, open_slot, record_disk_len, seal_slot,
+    Owner, UnlockKey,
+    aead::TAG_LEN,
+    key_file::{KeyFile, KeyFileHeader, RaftKeys},
+    keys::{Dek, DekRing},
+    raft::{
+        segment::{
+            RECORD_HEADER_LEN, RecordHeader, RecordKind, SEGMENT_HEADER_LEN, SegmentHeader,
+            SegmentId, record_disk_len,
+        },
+        snapshot::{
+            CHUNK_HEADER_LEN, ChunkHeader, ChunkKind, MAX_CHUNK_BYTES, SNAPSHOT_HEADER_LEN,
+            SnapshotHeader,
+        },
+        vote::{open_slot, seal_slot},
+    },
+    unlock::unlock_key::UNLOCK_KEY_LEN,
 };
 
 use crate::{Target, no_seeds};

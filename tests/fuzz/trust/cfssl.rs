@@ -4,7 +4,7 @@ use std::sync::LazyLock;
 
 use waxseal_ca::{
     Csr, ExternalIssuer, IssuerInfo, NodeKey, PublicKeyDigest, RootAuthority, Serial,
-    cfssl::{MAX_RESPONSE_BYTES, read_response},
+    authority::cfssl::{MAX_RESPONSE_BYTES, read_response},
 };
 use waxseal_sources::response::{Fields, SecretsEngine, Token};
 

@@ -5,10 +5,11 @@ use std::sync::LazyLock;
 use time::{OffsetDateTime, macros::datetime};
 use waxseal_ca::{
     BundleDigest, CertificateExpiry, Csr, JoinToken, JoinTokens, NodeKey, NodeProfile, Purpose,
-    Role, RootAuthority, Serial, TrustBundle, chain_from_pem, chain_to_pem,
-    csr::MAX_CSR_PEM_BYTES,
-    root::{MAX_BUNDLE_BYTES, MAX_ROOTS},
-    verify_chain,
+    Role, RootAuthority, Serial, TrustBundle, chain_from_pem, chain_to_pem, verify_chain,
+    x509::{
+        csr::MAX_CSR_PEM_BYTES,
+        root::{MAX_BUNDLE_BYTES, MAX_ROOTS},
+    },
 };
 
 use crate::{Target, no_seeds};

@@ -3,8 +3,13 @@
 use std::assert_matches;
 
 use waxseal_autolock::{
-    EntryKind, MachineFile, MachineOwner, SavedKeys, SavedText, Share, ShareOwner, UnlockKey,
-    backup, split,
+    UnlockKey, backup,
+    machine_file::{MachineFile, MachineOwner},
+    unlock::{
+        saved_keys::SavedKeys,
+        saved_text::{EntryKind, SavedText},
+        shares::{Share, ShareOwner, split},
+    },
 };
 
 use crate::Target;

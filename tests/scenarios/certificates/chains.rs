@@ -21,7 +21,7 @@ use rustls::{
 use time::OffsetDateTime;
 use waxseal_ca::{
     CertificateExpiry, Clock, Csr, NodeKey, NodeProfile, Purpose, Role, RootAuthority, SystemClock,
-    TrustBundle, chain_from_pem, serial::Serial, verify_chain,
+    TrustBundle, chain_from_pem, verify_chain, x509::serial::Serial,
 };
 use waxseal_tests::{require, run};
 

@@ -12,8 +12,8 @@ use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 use waxseal_ca::{
     CertificateExpiry, Clock, Csr, NodeKey, NodeProfile, Role, RootAuthority, SystemClock,
-    serial::Serial,
     service::{ServiceCa, ServiceProfile, SpiffeId, Svid, TrustDomain},
+    x509::serial::Serial,
 };
 use waxseal_tests::{require, run};
 

@@ -9,7 +9,7 @@ use std::{
 
 use anyhow::{Context, Result, anyhow, ensure};
 use serde_json::json;
-use waxseal_autolock::{KeyFile, UnlockKey};
+use waxseal_autolock::{UnlockKey, key_file::KeyFile};
 use waxseal_tests::{
     DaemonOptions, Engine, Scene, SecretLoad, Waxseal, eventually,
     fault::{Effect, Fault, Op, Rule, SOCKET_VARIABLE},

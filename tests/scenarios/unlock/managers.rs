@@ -5,7 +5,7 @@ use std::{fs, time::Duration};
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
-use waxseal_autolock::{KeyFile, UnlockKey};
+use waxseal_autolock::{UnlockKey, key_file::KeyFile};
 use waxseal_tests::{Waxseal, eventually, scenario};
 
 use crate::texts;

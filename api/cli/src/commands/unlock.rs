@@ -12,7 +12,7 @@ use waxseal_api_types::{
     status::{LocalRole, NodeStatus},
     unlock::{ShareProgress, ShareRequest},
 };
-use waxseal_autolock::EntryKind;
+use waxseal_autolock::unlock::saved_text::EntryKind;
 use waxseal_client::{Client, Error};
 
 use crate::{

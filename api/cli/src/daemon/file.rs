@@ -10,7 +10,7 @@ use std::{
 
 use serde::Deserialize;
 use serde_json::{Map, Value};
-use waxseal_autolock::saved_text;
+use waxseal_autolock::unlock::saved_keys::saved_text;
 
 use super::{
     access::SocketSetting,

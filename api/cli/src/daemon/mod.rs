@@ -15,7 +15,7 @@ mod unlock;
 use std::{future::poll_fn, io, pin::pin, sync::Arc};
 
 use tokio::sync::Notify;
-use waxseal_autolock::scrub_registers;
+use waxseal_autolock::scrub::scrub_registers;
 
 use crate::{
     Underlay,

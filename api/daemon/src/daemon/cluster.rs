@@ -21,7 +21,7 @@ use waxseal_api_types::{
     nodes::{DaemonFile, RejoinProgress, TaskFile, TaskFiles},
 };
 use waxseal_async_impl::async_impl;
-use waxseal_ca::{JoinToken, rotation::UnsignedRoot};
+use waxseal_ca::{JoinToken, authority::rotation::UnsignedRoot};
 use waxseal_cluster::{
     Applied, ChangeRecord, SignerProbe, State,
     access::LocalRegistries,
@@ -329,7 +329,7 @@ impl NodeControl for DaemonCluster {
         .await
     }
 
-    fn collected_shares(&self) -> Option<waxseal_autolock::ShareProgress> {
+    fn collected_shares(&self) -> Option<waxseal_autolock::unlock::shares::ShareProgress> {
         self.0.collected_shares.lock().progress()
     }
 

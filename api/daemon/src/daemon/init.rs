@@ -3,7 +3,10 @@
 use std::{net::SocketAddr, sync::Arc};
 
 use waxseal_api::{ClusterError, InitRequest};
-use waxseal_autolock::{KeyFile, KeyFileHeader, UnlockKey};
+use waxseal_autolock::{
+    UnlockKey,
+    key_file::{KeyFile, KeyFileHeader},
+};
 use waxseal_ca::{
     BundleDigest, CertificateExpiry, Csr, IssuedCertificate, JoinTokens, NodeCredentials, NodeKey,
     NodeProfile, PublicKeyDigest, Role, RootAuthority, Serial, TOKEN_SECRET_BYTES, TrustBundle,

@@ -7,7 +7,11 @@ use tokio_util::sync::CancellationToken;
 use waxseal_agent::{JoinError, Joined, Withdrawal};
 use waxseal_api::{ClusterError, JoinRequest};
 use waxseal_api_types::ErrorReason;
-use waxseal_autolock::{KeyFile, KeyFileHeader, LocalNodeEvent, UnlockState};
+use waxseal_autolock::{
+    LocalNodeEvent,
+    key_file::{KeyFile, KeyFileHeader},
+    unlock::key_change::UnlockState,
+};
 use waxseal_ca::{LiveTls, NodeCredentials, Role, TrustBundle};
 use waxseal_cluster::chain_text;
 

@@ -27,7 +27,7 @@ use waxseal_api::{
     health::{fix, with_fix},
 };
 use waxseal_api_types::ErrorReason;
-use waxseal_autolock::{CollectedShares, LocalNodeEvent, LocalNodeState};
+use waxseal_autolock::{LocalNodeEvent, LocalNodeState, unlock::shares::CollectedShares};
 use waxseal_cluster::{
     chain_text,
     objects::TaskStatus,

@@ -10,12 +10,14 @@ use std::{
 
 use time::OffsetDateTime;
 use waxseal_autolock::{
-    Dek, DekId, KeyChange, KeyConflict, KeyFile, KeyFileHeader, OpenError, RaftKeys,
-    TooManyRetiredDeks, UnlockKey, UnlockState, plan_key_change,
+    UnlockKey,
+    key_file::{KeyFile, KeyFileHeader, OpenError, RaftKeys, TooManyRetiredDeks},
+    keys::{Dek, DekId},
+    unlock::key_change::{KeyChange, KeyConflict, UnlockState, plan_key_change},
 };
 use waxseal_ca::{
     CaKind, CaValidity, Checkpoint, CredentialsError, IssuerRules, LiveTls, NodeCredentials,
-    NodeKey, TrustBundle, TrustError, TrustFloor, chain::ChainError,
+    NodeKey, TrustBundle, TrustError, TrustFloor, node::chain::ChainError,
 };
 use waxseal_cluster::problem::StartFailure;
 use waxseal_raft_store::{Disk, write_atomically};
@@ -623,7 +625,7 @@ impl Keys {
         let text = match &self.unlock_key {
             None => self.file.encode_open(),
             Some(key) => {
-                let mut salt = [0u8; waxseal_autolock::SALT_LEN];
+                let mut salt = [0u8; waxseal_autolock::keys::SALT_LEN];
                 getrandom::fill(&mut salt).map_err(|_| KeysError::Random)?;
                 let sealed = self.file.encode_sealed(key, &salt);
                 // PEM readers ignore text before the first block.

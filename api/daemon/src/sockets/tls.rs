@@ -22,10 +22,10 @@ use rustls::{
 use time::OffsetDateTime;
 use waxseal_ca::{
     Clock,
-    foreign_certificate::{self, ForeignCertificate},
     import::{self, ImportError, MAX_FILE_BYTES},
     service::is_service_certificate,
     tls::ClockTime,
+    x509::foreign_certificate::{self, ForeignCertificate},
 };
 use zeroize::Zeroizing;
 

@@ -3,7 +3,10 @@
 use std::{sync::Arc, time::Duration};
 
 use waxseal_agent::connect_with_certificate;
-use waxseal_autolock::{ParseUnlockKeyError, UnlockKey, UnlockState};
+use waxseal_autolock::{
+    UnlockKey,
+    unlock::{key_change::UnlockState, unlock_key::ParseUnlockKeyError},
+};
 use waxseal_ca::{LiveTls, NodeCredentials, TrustBundle};
 use waxseal_cluster::{State, Wiped};
 use waxseal_wire::{ManagerChannel, engine_text, waxseal::UnlockKeyRequest};

@@ -5,7 +5,10 @@
 
 use std::{io, process::ExitStatus, time::Duration};
 
-use waxseal_autolock::{MAX_SAVED_KEYS_BYTES, SavedKeys, SavedKeysError, UNLOCK_KEY_PREFIX};
+use waxseal_autolock::unlock::{
+    saved_keys::{MAX_SAVED_KEYS_BYTES, SavedKeys, SavedKeysError},
+    unlock_key::UNLOCK_KEY_PREFIX,
+};
 use waxseal_sources::{CommandLine, Run};
 use waxseal_wire::peer_text;
 use zeroize::Zeroizing;

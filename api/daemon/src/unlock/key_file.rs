@@ -8,7 +8,10 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use waxseal_autolock::{MAX_SAVED_KEYS_BYTES, SavedKeys, SavedKeysError, UnlockKey};
+use waxseal_autolock::{
+    UnlockKey,
+    unlock::saved_keys::{MAX_SAVED_KEYS_BYTES, SavedKeys, SavedKeysError},
+};
 use waxseal_cluster::{
     chain_text,
     problem::{Cause, Problem, UnlockFailure},

@@ -1,6 +1,6 @@
 //! The unlock methods that the operator configured.
 
-use waxseal_autolock::{SavedKeys, UnlockKey};
+use waxseal_autolock::{UnlockKey, unlock::saved_keys::SavedKeys};
 use waxseal_cluster::{
     chain_text,
     problem::{Cause, KeyStore, Problem, UnlockFailure},

@@ -1,6 +1,6 @@
 //! Root CA changes, shared by the swarm update route and the Waxseal routes.
 
-use waxseal_ca::rotation::{Change, RequestedCa};
+use waxseal_ca::authority::rotation::{Change, RequestedCa};
 use waxseal_cluster::{
     SigningCa, TokenSecrets,
     objects::Cluster as ClusterObject,

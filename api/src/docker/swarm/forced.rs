@@ -1,6 +1,6 @@
 //! Merges the settings from `swarm init --force-new-cluster` into the existing cluster.
 
-use waxseal_ca::rotation::RequestedCa;
+use waxseal_ca::authority::rotation::RequestedCa;
 use waxseal_cluster::{
     Refusal,
     objects::{

@@ -2,7 +2,7 @@
 
 use axum::{extract::State, response::Response};
 use http::StatusCode;
-use waxseal_ca::{import, rotation::ChangeRefusal};
+use waxseal_ca::{authority::rotation::ChangeRefusal, import};
 use waxseal_cluster::{
     default_cluster_spec,
     objects::{Availability, CaConfig, ExternalCa},

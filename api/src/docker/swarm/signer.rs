@@ -1,6 +1,6 @@
 //! External CAs, including those that hold the cluster's root key.
 
-use waxseal_ca::{import, rotation::UnsignedRoot};
+use waxseal_ca::{authority::rotation::UnsignedRoot, import};
 use waxseal_cluster::{
     SignerProbe, SigningCa,
     objects::{self, Cluster as ClusterObject, external_ca::Protocol},

@@ -3,7 +3,9 @@
 use axum::{extract::State, response::Response};
 use http::StatusCode;
 use waxseal_autolock::UnlockKey;
-use waxseal_ca::{BundleDigest, JoinToken, rotation::RequestedCa, token::TOKEN_SECRET_BYTES};
+use waxseal_ca::{
+    BundleDigest, JoinToken, authority::rotation::RequestedCa, node::token::TOKEN_SECRET_BYTES,
+};
 use waxseal_cluster::{
     Refusal,
     objects::{Cluster as ClusterObject, ClusterSpec, ExternalCa, JoinTokens, UnlockKeyRecord},

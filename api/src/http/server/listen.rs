@@ -17,7 +17,7 @@ use tokio::{
 };
 use tokio_rustls::{TlsAcceptor, rustls::ServerConfig, server::TlsStream};
 use tracing::{debug, warn};
-use waxseal_ca::foreign_certificate::{ForeignCertificate, subject_and_serial};
+use waxseal_ca::x509::foreign_certificate::{ForeignCertificate, subject_and_serial};
 use waxseal_cluster::objects::SocketCredential;
 
 use super::connection_limit::{ConnectionLimit, Origin, Slot};

@@ -4,7 +4,9 @@ use axum::{extract::State, response::Response};
 use http::StatusCode;
 use time::{Duration, OffsetDateTime};
 use waxseal_api_types::ca::{CaVerdict, RotateRequest, RotationMethod, RotationPlan};
-use waxseal_ca::{RootAuthority, Verdict, Verifier, import, judge, rotation::RequestedCa};
+use waxseal_ca::{
+    RootAuthority, Verdict, Verifier, authority::rotation::RequestedCa, import, judge,
+};
 use waxseal_cluster::{
     Refusal, SigningCa,
     objects::{Actor, Cluster as ClusterObject, Laggards, RootRotation},

@@ -8,8 +8,13 @@ use std::thread::JoinHandle;
 
 use bytes::Bytes;
 use waxseal_autolock::{
-    ChainLink, Dek, DekId, Owner, RECORD_ALIGN, RECORD_HEADER_LEN, RecordHeader, RecordKind,
-    SEGMENT_HEADER_LEN, SegmentHeader, TAG_LEN, Tag, record_disk_len,
+    Owner,
+    aead::{TAG_LEN, Tag},
+    keys::{Dek, DekId},
+    raft::segment::{
+        ChainLink, RECORD_ALIGN, RECORD_HEADER_LEN, RecordHeader, RecordKind, SEGMENT_HEADER_LEN,
+        SegmentHeader, record_disk_len,
+    },
 };
 use zeroize::Zeroizing;
 

@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use waxseal_autolock::{RecordHeader, Tag};
+use waxseal_autolock::{aead::Tag, raft::segment::RecordHeader};
 
 use super::segment_file::Segment;
 use crate::LogUsage;
@@ -242,7 +242,11 @@ impl Cache {
 
 #[cfg(test)]
 mod tests {
-    use waxseal_autolock::{Dek, Owner, RecordKind, SegmentHeader};
+    use waxseal_autolock::{
+        Owner,
+        keys::Dek,
+        raft::segment::{RecordKind, SegmentHeader},
+    };
 
     use super::*;
 

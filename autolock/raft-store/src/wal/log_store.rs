@@ -13,7 +13,11 @@ use openraft::{EntryPayload, RaftLogReader};
 use parking_lot::Mutex;
 use prost::Message as _;
 use tokio::sync::oneshot;
-use waxseal_autolock::{Dek, DekId, RecordKind, scrub_registers};
+use waxseal_autolock::{
+    keys::{Dek, DekId},
+    raft::segment::RecordKind,
+    scrub::scrub_registers,
+};
 
 use super::core::{Core, NewRecord, Sealed};
 use super::writer::Done;

@@ -6,7 +6,7 @@ use std::io;
 use std::path::Path;
 use std::sync::{Arc, mpsc};
 
-use waxseal_autolock::{SEGMENT_HEADER_LEN, record_disk_len};
+use waxseal_autolock::raft::segment::{SEGMENT_HEADER_LEN, record_disk_len};
 
 use super::core::{Core, State, Tail, new_segment};
 use super::index::{Cache, EntryLocation, Index};

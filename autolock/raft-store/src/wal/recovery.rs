@@ -5,8 +5,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use waxseal_autolock::{
-    ChainLink, RECORD_ALIGN, RECORD_HEADER_LEN, RecordHeader, RecordKind, SEGMENT_HEADER_LEN,
-    SegmentCipher, SegmentHeader, TAG_LEN, Tag,
+    aead::{TAG_LEN, Tag},
+    raft::segment::{
+        ChainLink, RECORD_ALIGN, RECORD_HEADER_LEN, RecordHeader, RecordKind, SEGMENT_HEADER_LEN,
+        SegmentCipher, SegmentHeader,
+    },
 };
 use zeroize::Zeroizing;
 

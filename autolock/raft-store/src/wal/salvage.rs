@@ -23,7 +23,7 @@ struct Run {
     segments: Vec<Opened>,
     index: Index,
     found: Replay,
-    end: (waxseal_autolock::ChainLink, u64),
+    end: (waxseal_autolock::raft::segment::ChainLink, u64),
 }
 
 /// Reads the entries that follow `base` (the last entry in the latest snapshot) and updates `state`

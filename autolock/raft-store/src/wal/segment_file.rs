@@ -4,7 +4,7 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
-use waxseal_autolock::{SegmentCipher, SegmentId};
+use waxseal_autolock::raft::segment::{SegmentCipher, SegmentId};
 
 use crate::disk::NamedFile;
 use crate::{Disk, DiskFile};

@@ -64,7 +64,7 @@ impl SegmentAllocator {
             let worker = std::thread::Builder::new()
                 .name("raft-segments".into())
                 .spawn(move || {
-                    waxseal_autolock::scrub_registers();
+                    waxseal_autolock::scrub::scrub_registers();
                     while let Ok(sequence) = receiver.recv() {
                         let Some(spare) = weak.upgrade() else { break };
                         spare.fill(sequence);

@@ -5,7 +5,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
-use waxseal_autolock::{Dek, DekRing, Owner, RecordKind};
+use waxseal_autolock::{
+    Owner,
+    keys::{Dek, DekRing},
+    raft::segment::RecordKind,
+};
 
 use super::core::{Core, NewRecord};
 use super::open::open_core;

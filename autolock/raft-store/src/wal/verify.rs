@@ -3,7 +3,7 @@
 //! This check runs regularly, so it doesn't decrypt. Otherwise, every stored secret would keep
 //! reappearing in memory as plaintext.
 
-use waxseal_autolock::{
+use waxseal_autolock::raft::segment::{
     RECORD_HEADER_LEN, RecordHeader, SEGMENT_HEADER_LEN, SegmentCipher, SegmentHeader,
 };
 

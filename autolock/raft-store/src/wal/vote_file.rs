@@ -10,7 +10,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use prost::Message as _;
-use waxseal_autolock::{DekRing, FormatError, Owner, open_slot, seal_slot};
+use waxseal_autolock::{
+    FormatError, Owner,
+    keys::DekRing,
+    raft::vote::{open_slot, seal_slot},
+};
 use zeroize::Zeroizing;
 
 use crate::keys::{Keys, random};
@@ -201,7 +205,7 @@ fn pick_newer_slot(
 
 #[cfg(test)]
 mod tests {
-    use waxseal_autolock::Dek;
+    use waxseal_autolock::keys::Dek;
 
     use super::*;
     use crate::records::DiskVote;

@@ -15,7 +15,10 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, mpsc};
 use std::time::{Duration, Instant};
 
-use waxseal_autolock::{ChainLink, DekId, RECORD_HEADER_LEN, RecordHeader, SEGMENT_HEADER_LEN};
+use waxseal_autolock::{
+    keys::DekId,
+    raft::segment::{ChainLink, RECORD_HEADER_LEN, RecordHeader, SEGMENT_HEADER_LEN},
+};
 
 use super::index::Point;
 use super::retired::RetiredFiles;
@@ -163,7 +166,7 @@ impl Writer {
     /// Runs until the queue is closed.
     pub(crate) fn run(mut self, queue: &mpsc::Receiver<Op>) {
         // This thread starts with a copy of the registers of the thread that read the log.
-        waxseal_autolock::scrub_registers();
+        waxseal_autolock::scrub::scrub_registers();
         let mut carried = None;
         while let Some(op) = carried.take().or_else(|| queue.recv().ok()) {
             match op {

@@ -8,7 +8,9 @@ use openraft::RaftLogReader;
 use openraft::storage::RaftLogStorage;
 use tempfile::TempDir;
 use waxseal_autolock::{
-    DekRing, Owner, RECORD_HEADER_LEN, RecordHeader, SEGMENT_HEADER_LEN, SegmentHeader,
+    Owner,
+    keys::DekRing,
+    raft::segment::{RECORD_HEADER_LEN, RecordHeader, SEGMENT_HEADER_LEN, SegmentHeader},
 };
 use waxseal_raft_store::{Meta, Opened, SnapshotData, StoreError, StoreOptions, Vote, open};
 

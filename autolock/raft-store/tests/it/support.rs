@@ -12,7 +12,10 @@ use std::time::Duration;
 use futures::{Stream, TryStreamExt};
 use openraft::storage::{EntryResponder, RaftLogStorage, RaftLogStorageExt, RaftStateMachine};
 use openraft::{EntryPayload, RaftLogReader, RaftSnapshotBuilder, StorageError};
-use waxseal_autolock::{Dek, DekRing, Owner};
+use waxseal_autolock::{
+    Owner,
+    keys::{Dek, DekRing},
+};
 use waxseal_raft_store::{
     Disk, Entry, LogId, LogLimits, LogStore, Member, Meta, Opened, Payload, PayloadError, Snapshot,
     SnapshotData, SnapshotDraft, SnapshotStore, StoreError, StoreOptions, StoredMembership,

@@ -6,7 +6,7 @@
 //!    cross-signed roots instead (see [`follow_root_path`]).
 //! 2. If the node's certificate verifies against the current root, nothing else is needed.
 //! 3. Otherwise, the node verifies a manager against that root, proves that it holds its old key
-//!    (see [`waxseal_ca::reclaim`]), and gets a certificate for a new key.
+//!    (see [`waxseal_ca::node::reclaim`]), and gets a certificate for a new key.
 //!
 //! The node repeats the same request until it gets a response, and the manager recognizes retries.
 
@@ -16,8 +16,10 @@ use futures::future::BoxFuture;
 use tracing::{debug, info};
 use waxseal_ca::{
     IssuerRules, KeyError, LiveTls, NodeCredentials, TrustBundle,
-    reclaim::ReclaimStatement,
-    root_path::{RootPathError, follow_root_path},
+    node::{
+        reclaim::ReclaimStatement,
+        root_path::{RootPathError, follow_root_path},
+    },
 };
 use waxseal_cluster::problem::Obstacle;
 use waxseal_wire::{

@@ -9,8 +9,8 @@ use tokio_stream::{StreamExt, wrappers::ReceiverStream};
 use tonic::{Request, Response, Status, Streaming, async_trait, service::Routes};
 use waxseal_ca::{
     CertificateExpiry, Csr, JoinToken, LiveTls, NodeCredentials, NodeIdentity, NodeKey,
-    NodeProfile, Role, RootAuthority, TlsOptions, serial::Serial, server_tls,
-    test_util::ManualClock,
+    NodeProfile, Role, RootAuthority, TlsOptions, server_tls, test_util::ManualClock,
+    x509::serial::Serial,
 };
 use waxseal_cluster::objects::{
     Certificate, IssuanceState, IssuanceStatus, Node, Secret, SecretSpec, Task, TaskStatus,

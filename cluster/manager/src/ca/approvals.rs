@@ -1,7 +1,7 @@
 //! Records the nodes whose keys an operator must approve.
 
 use tonic::Status;
-use waxseal_ca::reclaim::{KnownCertificate, ReclaimWait};
+use waxseal_ca::node::reclaim::{KnownCertificate, ReclaimWait};
 use waxseal_cluster::{
     objects::{NoteReturn, PendingReturn, command::Op},
     timestamp,

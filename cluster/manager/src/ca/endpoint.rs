@@ -9,7 +9,7 @@ use http_body_util::Full;
 use rustls::{CertificateError, ClientConfig, Error as TlsError, pki_types::ServerName};
 use tokio::{io::AsyncReadExt, net::TcpStream, time::Instant};
 use tokio_rustls::{TlsConnector, client::TlsStream};
-use waxseal_ca::{cfssl::MAX_RESPONSE_BYTES, tls::describe_unsupported};
+use waxseal_ca::{authority::cfssl::MAX_RESPONSE_BYTES, tls::describe_unsupported};
 use waxseal_cluster::{
     SignerProbe,
     objects::{ExternalCa, signer_trouble::Cause},

@@ -9,7 +9,7 @@ use time::OffsetDateTime;
 use waxseal_ca::{
     CfsslError, Csr, ExternalCertificateError, ExternalIssuer, IssuedCertificate, IssuerInfo,
     LiveTls, NodeProfile, TrustBundle,
-    cfssl::{node_request, read_response},
+    authority::cfssl::{node_request, read_response},
     signer_tls,
 };
 use waxseal_cluster::{

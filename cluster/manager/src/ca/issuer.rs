@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use time::OffsetDateTime;
 use waxseal_ca::{
     CaKind, CaValidity, CertificateExpiry, IssuedCertificate, JoinTokens, LiveTls, NodeIdentity,
-    PublicKeyDigest, RootAuthority, chain::MAX_CHAIN_CERTIFICATES,
+    PublicKeyDigest, RootAuthority, node::chain::MAX_CHAIN_CERTIFICATES,
 };
 use waxseal_cluster::{
     SigningCa, date_time, node_certificate_expiry,

@@ -12,11 +12,13 @@ use tonic::{Code, Request, Response, Status};
 use waxseal_async_impl::async_impl;
 use waxseal_ca::{
     PublicKeyDigest,
-    reclaim::{
-        ReclaimDecision, ReclaimRefusal, ReclaimRequest as Asked, decide_reclaim,
-        decide_reclaim_with_token,
+    node::{
+        reclaim::{
+            ReclaimDecision, ReclaimRefusal, ReclaimRequest as Asked, decide_reclaim,
+            decide_reclaim_with_token,
+        },
+        root_path::{FormerRoot, root_path},
     },
-    root_path::{FormerRoot, root_path},
 };
 use waxseal_cluster::{
     RELEASE_0_4_LEVEL, Refusal,

@@ -19,8 +19,8 @@ use tonic::{Request, Response, Status};
 use waxseal_async_impl::async_impl;
 use waxseal_ca::{
     CertificateExpiry, Csr, IssuanceDecision, IssuanceRefusal, IssuanceView, IssuedNode,
-    JoinRequest, LiveTls, NodeRecord, NodeTable, PublicKeyDigest, Role, Serial, decide_issuance,
-    rotation,
+    JoinRequest, LiveTls, NodeRecord, NodeTable, PublicKeyDigest, Role, Serial,
+    authority::rotation, decide_issuance,
 };
 use waxseal_cluster::{
     Record, State,

@@ -14,7 +14,7 @@ use tonic::{Request, Response, Status};
 use waxseal_async_impl::async_impl;
 use waxseal_ca::{
     NodeIdentity,
-    reclaim::{KnownCertificate, ReclaimWait},
+    node::reclaim::{KnownCertificate, ReclaimWait},
 };
 use waxseal_cluster::{
     Change, RELEASE_0_5_LEVEL, awaits_own_engine,

@@ -61,7 +61,7 @@ mod tests {
     use tonic::Code;
     use waxseal_ca::{
         CertificateExpiry, Csr, NodeCredentials, NodeKey, NodeProfile, Role, RootAuthority,
-        serial::Serial, test_util::ManualClock,
+        test_util::ManualClock, x509::serial::Serial,
     };
     use waxseal_cluster::objects::{
         ManagerStatus, NodeObservation, NodeRole, NodeSpec, ObserveNodes, RemoveNode, UpdateNode,

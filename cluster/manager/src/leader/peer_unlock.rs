@@ -12,7 +12,7 @@ use std::{
 
 use tonic::{Code, Request, Response, Status};
 use waxseal_async_impl::async_impl;
-use waxseal_ca::machine::{MachineProofError, MachineStatement};
+use waxseal_ca::node::machine::{MachineProofError, MachineStatement};
 use waxseal_cluster::{
     objects::{MachineRecord, NodeState, UnlockMachine, command::Op},
     plan::Fence,

@@ -9,7 +9,7 @@ use std::{
 use time::OffsetDateTime;
 use waxseal_ca::{
     IssuerInfo, TOKEN_SECRET_BYTES,
-    rotation::{self, Action, Pace, Plan, Progress},
+    authority::rotation::{self, Action, Pace, Plan, Progress},
 };
 use waxseal_cluster::{
     Change, SigningCa, TokenSecrets, finish_rotation,

@@ -6,7 +6,7 @@ use futures::future::BoxFuture;
 use parking_lot::{Mutex, RwLock};
 use tokio::{net::TcpListener, sync::watch};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
-use waxseal_autolock::scrub_registers;
+use waxseal_autolock::scrub::scrub_registers;
 use waxseal_cluster::{
     NETWORKS_LEVEL, PayloadCipher, State,
     objects::{

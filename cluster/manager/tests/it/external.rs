@@ -11,7 +11,7 @@ use std::{
 
 use tempfile::TempDir;
 use tokio::time::{Instant, sleep, timeout};
-use waxseal_ca::{Clock, Csr, NodeCredentials, NodeKey, Role, SystemClock, serial::Serial};
+use waxseal_ca::{Clock, Csr, NodeCredentials, NodeKey, Role, SystemClock, x509::serial::Serial};
 use waxseal_cluster::objects::{
     Certificate, Cluster, ExternalCa, IssuanceState, NodeRole, SignerTrouble, external_ca::Protocol,
 };

@@ -18,8 +18,8 @@ use serde_json::{Value, json};
 use tokio::{net::TcpListener, task::JoinHandle};
 use tokio_rustls::TlsAcceptor;
 use waxseal_ca::{
-    CertificateExpiry, Clock, Csr, NodeProfile, Role, RootAuthority, serial::Serial,
-    test_util::ManualClock,
+    CertificateExpiry, Clock, Csr, NodeProfile, Role, RootAuthority, test_util::ManualClock,
+    x509::serial::Serial,
 };
 
 use crate::support::World;

@@ -1,7 +1,7 @@
 //! Tests locked managers that prove their machine's identity to the other managers.
 
 use tonic::{Code, Status};
-use waxseal_ca::{Clock, NodeKey, Role, machine::MachineStatement};
+use waxseal_ca::{Clock, NodeKey, Role, node::machine::MachineStatement};
 use waxseal_cluster::objects::{
     Cluster, EnrolMachine, MachineRecord, NodeObservation, NodeRole, NodeState, NodeStatus,
     ObserveNodes, PeerUnlockPolicy, SetPeerUnlock, UnlockKeyRecord, UpdateCluster, command::Op,

@@ -5,7 +5,9 @@ use std::time::Duration;
 use tonic::{Code, Status};
 use waxseal_ca::{
     CertificateExpiry, Clock, Csr, IssuerRules, NodeCredentials, NodeKey, NodeProfile, Role,
-    RootAuthority, reclaim::ReclaimStatement, root_path::follow_root_path, serial::Serial,
+    RootAuthority,
+    node::{reclaim::ReclaimStatement, root_path::follow_root_path},
+    x509::serial::Serial,
 };
 use waxseal_cluster::objects::{
     ApproveReturn, Certificate, IssuanceState, IssuanceStatus, NodeRole, PastRoot, RemoveNode,

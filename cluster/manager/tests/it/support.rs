@@ -6,10 +6,13 @@ use time::OffsetDateTime;
 use tokio::sync::broadcast;
 use tokio_stream::StreamExt;
 use tonic::{Status, Streaming};
-use waxseal_autolock::{Dek, DekRing, Owner};
+use waxseal_autolock::{
+    Owner,
+    keys::{Dek, DekRing},
+};
 use waxseal_ca::{
     CertificateExpiry, Csr, JoinTokens, LiveTls, NodeCredentials, NodeKey, NodeProfile, Role,
-    RootAuthority, TrustBundle, serial::Serial, test_util::ManualClock,
+    RootAuthority, TrustBundle, test_util::ManualClock, x509::serial::Serial,
 };
 use waxseal_cluster::{
     NewCluster as NewClusterObject, default_cluster_spec, new_cluster,

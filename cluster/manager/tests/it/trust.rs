@@ -14,7 +14,7 @@ use tokio_stream::StreamExt;
 use tonic::{Code, Status};
 use waxseal_ca::{
     CertificateExpiry, Clock, Csr, NodeCredentials, NodeKey, NodeProfile, Role, RootAuthority,
-    Serial, generate_limited, rotation::NewRoot,
+    Serial, authority::rotation::NewRoot, generate_limited,
 };
 use waxseal_cluster::{
     CertificateStatus, RotationOptions, abort_rotation,

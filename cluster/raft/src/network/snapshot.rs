@@ -83,7 +83,7 @@ type Chunk = Option<zeroize::Zeroizing<Vec<u8>>>;
 async fn next_chunk(mut reader: SnapshotReader) -> Result<(Chunk, SnapshotReader), Status> {
     let reading = move || {
         let chunk = reader.next_chunk();
-        waxseal_autolock::scrub_registers();
+        waxseal_autolock::scrub::scrub_registers();
         chunk.map(|chunk| (chunk, reader))
     };
     tokio::task::spawn_blocking(reading)

@@ -6,7 +6,7 @@ use futures::future::BoxFuture;
 use openraft::storage::RaftLogStorage;
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
-use waxseal_autolock::Dek;
+use waxseal_autolock::keys::Dek;
 use waxseal_cluster::objects::RaftConfig;
 use waxseal_raft_store::{LogId, LogLimits, SnapshotPolicy, StoreError};
 

@@ -10,7 +10,7 @@ use tonic::{
     metadata::{Binary, MetadataMap, MetadataValue},
 };
 
-use waxseal_ca::reclaim::ChannelBinding;
+use waxseal_ca::node::reclaim::ChannelBinding;
 
 use crate::{limits::ENVELOPE_LIMIT, peer::Peer, waxseal::Envelope};
 

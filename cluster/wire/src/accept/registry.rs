@@ -10,7 +10,7 @@ use std::{
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-use waxseal_ca::{NodeIdentity, Role, serial::Serial};
+use waxseal_ca::{NodeIdentity, Role, x509::serial::Serial};
 
 use super::{body::Budget, known_addresses::KnownAddresses};
 use crate::limits::CONNECTIONS_PER_NODE;

@@ -21,7 +21,7 @@ use tokio::sync::watch;
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 use tonic::Status;
 use tower::Service;
-use waxseal_ca::{NodeIdentity, reclaim::ChannelBinding};
+use waxseal_ca::{NodeIdentity, node::reclaim::ChannelBinding};
 
 use super::{body::Bounded, envelope};
 use crate::{dial::ManagerChannel, peer::Peer};

@@ -22,8 +22,8 @@ use tonic::{
 };
 use waxseal_ca::{
     CertificateExpiry, Csr, LiveTls, NodeCredentials, NodeIdentity, NodeKey, NodeProfile, Purpose,
-    Role, RootAuthority, TlsOptions, serial::Serial, server_tls, test_util::ManualClock,
-    verify_chain,
+    Role, RootAuthority, TlsOptions, server_tls, test_util::ManualClock, verify_chain,
+    x509::serial::Serial,
 };
 
 use super::{

@@ -17,7 +17,7 @@ use tokio_stream::{StreamExt, wrappers::ReceiverStream};
 use tonic::{Code, Request, Response, Status, async_trait};
 use waxseal_ca::{
     CertificateExpiry, Csr, LiveTls, NodeCredentials, NodeIdentity, NodeKey, NodeProfile, Role,
-    RootAuthority, TlsOptions, serial::Serial, server_tls, test_util::ManualClock,
+    RootAuthority, TlsOptions, server_tls, test_util::ManualClock, x509::serial::Serial,
 };
 
 use super::*;

@@ -1,7 +1,7 @@
 //! Maps rejections to gRPC statuses, so that all status codes are chosen in one place.
 
 use tonic::{Code, Status, metadata::MetadataValue};
-use waxseal_ca::{IssuanceRefusal, reclaim::ReclaimRefusal};
+use waxseal_ca::{IssuanceRefusal, node::reclaim::ReclaimRefusal};
 use waxseal_cluster::{Refusal, problem::Obstacle};
 
 use crate::text::peer_text;

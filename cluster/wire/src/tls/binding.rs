@@ -1,7 +1,7 @@
 //! Binds a rejoining node's proof of identity to its TLS connection.
 
 use rustls::{ConnectionCommon, ProtocolVersion};
-use waxseal_ca::reclaim::{ChannelBinding, RECLAIM_EXPORTER_LABEL};
+use waxseal_ca::node::reclaim::{ChannelBinding, RECLAIM_EXPORTER_LABEL};
 
 /// Returns the exporter value (RFC 8446 §7.5), which is the same at both ends and unique to the
 /// connection. Returns `None` before TLS 1.3, where two connections can share a value (RFC 7627).

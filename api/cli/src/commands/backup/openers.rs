@@ -4,10 +4,15 @@ use std::{io::IsTerminal, path::PathBuf};
 
 use waxseal_api_types::backup::{BackupRecipient, BackupRequest};
 use waxseal_autolock::{
-    CollectedShares, EntryKind, SavedKeys, Share, ShareProgress, UnlockKey,
+    UnlockKey,
     backup::{
         Identity, PassphraseCost, Recipient, SALT_BYTES, read_identities, read_new_passphrase,
         read_passphrases, read_recipients,
+    },
+    unlock::{
+        saved_keys::SavedKeys,
+        saved_text::EntryKind,
+        shares::{CollectedShares, Share, ShareProgress},
     },
 };
 

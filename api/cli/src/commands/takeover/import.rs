@@ -20,8 +20,9 @@ use waxseal_api_types::{
     takeover::{Finding, ImportOptions},
 };
 use waxseal_autolock::{
-    EntryKind, UnlockKey,
+    UnlockKey,
     backup::{FileKey, SealWriter},
+    unlock::saved_text::EntryKind,
 };
 use waxseal_client::Client;
 use waxseal_cluster::{

@@ -12,7 +12,7 @@ use waxseal_api_types::{
     docker::{LocalNodeState, NodeRole},
     takeover::{MoveState, Phase, RunRequest, TakeoverNode, TakeoverStatus},
 };
-use waxseal_autolock::EntryKind;
+use waxseal_autolock::unlock::saved_text::EntryKind;
 use waxseal_client::Client;
 use zeroize::Zeroizing;
 

@@ -5,7 +5,7 @@ use time::OffsetDateTime;
 use waxseal_autolock::UnlockKey;
 use waxseal_ca::{
     BundleDigest, RootAuthority,
-    rotation::{Change, ChangeRefusal, RequestedCa},
+    authority::rotation::{Change, ChangeRefusal, RequestedCa},
 };
 use waxseal_cluster::{
     RestoredRoot, SigningCa,

@@ -5,7 +5,7 @@
 
 use std::{net::SocketAddr, sync::Arc};
 
-use waxseal_autolock::{KeyFile, Owner};
+use waxseal_autolock::{Owner, key_file::KeyFile};
 use waxseal_ca::{LiveTls, NodeCredentials, NodeKey, TrustBundle};
 use waxseal_manager::{FEATURE_LEVEL, LogContent, StartError};
 

@@ -7,7 +7,7 @@ mod shares;
 use std::{sync::Arc, time::Duration};
 
 use waxseal_api::{ClusterError, Unlocked};
-use waxseal_autolock::{LocalNodeEvent, Share, UnlockKey};
+use waxseal_autolock::{LocalNodeEvent, UnlockKey, unlock::shares::Share};
 use waxseal_cluster::chain_text;
 use zeroize::Zeroizing;
 

@@ -3,7 +3,10 @@
 use std::sync::Arc;
 
 use waxseal_api::{ClusterError, ShareProgress};
-use waxseal_autolock::{Share, ShareOwner, UnlockKey};
+use waxseal_autolock::{
+    UnlockKey,
+    unlock::shares::{Share, ShareOwner},
+};
 use zeroize::Zeroizing;
 
 use crate::{daemon::Daemon, error::internal, files::keys::Keys, unlock::UnlockMethod};

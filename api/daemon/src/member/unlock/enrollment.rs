@@ -5,7 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use waxseal_autolock::{MachineFile, SALT_LEN, UnlockKey};
+use waxseal_autolock::{UnlockKey, keys::SALT_LEN, machine_file::MachineFile};
 use waxseal_ca::NodeKey;
 use waxseal_cluster::{
     Refusal, chain_text,

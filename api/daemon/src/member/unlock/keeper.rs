@@ -8,7 +8,7 @@ use std::{
 };
 
 use tokio::time::timeout;
-use waxseal_autolock::{UnlockKey, UnlockState};
+use waxseal_autolock::{UnlockKey, unlock::key_change::UnlockState};
 use waxseal_cluster::problem::{Cause, UnlockFailure};
 use waxseal_cluster::{
     TRUST_LEVEL,

@@ -14,8 +14,11 @@ use std::{
 
 use sha2::{Digest, Sha256};
 use waxseal_agent::{ConnectError, ManagerAddress, connect_without_certificate, fetch_managers};
-use waxseal_autolock::{FormatError, MAX_MACHINE_FILE_BYTES, MachineFile, MachineOwner, UnlockKey};
-use waxseal_ca::{KeyError, LiveTls, NodeKey, machine::MachineStatement};
+use waxseal_autolock::{
+    FormatError, UnlockKey,
+    machine_file::{MAX_MACHINE_FILE_BYTES, MachineFile, MachineOwner},
+};
+use waxseal_ca::{KeyError, LiveTls, NodeKey, node::machine::MachineStatement};
 use waxseal_manager::ProposeError;
 use waxseal_raft_store::{Disk, write_atomically};
 use waxseal_wire::{peer_text, waxseal::UnlockMachineRequest};

@@ -16,7 +16,10 @@ use std::{
 };
 
 use waxseal_api::health::with_fix;
-use waxseal_autolock::{SavedKeys, UnlockKey, UnlockState};
+use waxseal_autolock::{
+    UnlockKey,
+    unlock::{key_change::UnlockState, saved_keys::SavedKeys},
+};
 use waxseal_cluster::problem::Problem;
 use waxseal_cluster::{
     chain_text,
