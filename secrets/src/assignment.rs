@@ -21,19 +21,6 @@ pub struct AssignmentSet {
     configs: BTreeSet<String>,
 }
 
-/// The changes from one set to another, sorted by ID.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct AssignmentDiff {
-    /// Secrets to send.
-    pub secrets_added: Vec<String>,
-    /// Secrets to remove.
-    pub secrets_removed: Vec<String>,
-    /// Configs to send.
-    pub configs_added: Vec<String>,
-    /// Configs to remove.
-    pub configs_removed: Vec<String>,
-}
-
 impl AssignmentSet {
     /// Builds the set for a node with these tasks.
     pub fn of_tasks<S, C>(tasks: impl IntoIterator<Item = TaskNeeds<S, C>>) -> AssignmentSet
@@ -73,26 +60,6 @@ impl AssignmentSet {
     pub fn is_empty(&self) -> bool {
         self.secrets.is_empty() && self.configs.is_empty()
     }
-
-    /// Returns the changes needed to get from this set, which the node has, to `wanted`.
-    pub fn diff(&self, wanted: &AssignmentSet) -> AssignmentDiff {
-        let missing = |from: &BTreeSet<String>, to: &BTreeSet<String>| {
-            to.difference(from).cloned().collect::<Vec<_>>()
-        };
-        AssignmentDiff {
-            secrets_added: missing(&self.secrets, &wanted.secrets),
-            secrets_removed: missing(&wanted.secrets, &self.secrets),
-            configs_added: missing(&self.configs, &wanted.configs),
-            configs_removed: missing(&wanted.configs, &self.configs),
-        }
-    }
-}
-
-impl AssignmentDiff {
-    /// Returns true if both sets were equal.
-    pub fn is_empty(&self) -> bool {
-        *self == AssignmentDiff::default()
-    }
 }
 
 #[cfg(test)]
@@ -127,9 +94,9 @@ mod tests {
         let needs = |is_final| (is_final, vec!["s".into()], vec![]);
         let before = set(&[needs(false), needs(false)]);
         let after = set(&[needs(true), needs(false)]);
-        assert!(before.diff(&after).is_empty());
-        let gone = before.diff(&set(&[needs(true), needs(true)]));
-        assert_eq!(gone.secrets_removed, ["s"]);
+        assert_eq!(before, after);
+        assert!(after.needs_secret("s"));
+        assert!(!set(&[needs(true), needs(true)]).needs_secret("s"));
     }
 
     proptest! {
@@ -142,26 +109,6 @@ mod tests {
                 prop_assert_eq!(set.needs_secret(id), live().any(|task| refers(&task.1)));
                 prop_assert_eq!(set.needs_config(id), live().any(|task| refers(&task.2)));
             }
-        }
-
-        #[test]
-        fn applying_a_diff_gives_the_other_set(before in tasks(), after in tasks()) {
-            let (mut have, wanted) = (set(&before), set(&after));
-            let diff = have.diff(&wanted);
-            for id in &diff.secrets_removed {
-                prop_assert!(have.secrets.remove(id));
-            }
-            for id in &diff.configs_removed {
-                prop_assert!(have.configs.remove(id));
-            }
-            for id in diff.secrets_added {
-                prop_assert!(have.secrets.insert(id));
-            }
-            for id in diff.configs_added {
-                prop_assert!(have.configs.insert(id));
-            }
-            prop_assert_eq!(&have, &wanted);
-            prop_assert!(have.diff(&wanted).is_empty());
         }
     }
 }

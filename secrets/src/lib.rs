@@ -47,7 +47,7 @@ mod template;
 pub mod variables;
 mod versions;
 
-pub use assignment::{AssignmentDiff, AssignmentSet, TaskNeeds};
+pub use assignment::{AssignmentSet, TaskNeeds};
 pub use following::{
     Following, FollowingError, Mode, OnFailure, RolloutPolicy, is_compound_duration, parse_duration,
 };

@@ -85,11 +85,6 @@ pub fn open_slot(
     Ok(value)
 }
 
-/// Returns the ID of the DEK that seals a slot, without authenticating it.
-pub fn slot_dek_id(bytes: &[u8]) -> Option<DekId> {
-    decode_head(bytes.first_chunk()?).map(|(dek_id, ..)| dek_id)
-}
-
 fn decode_head(head: &[u8; HEAD_LEN]) -> Option<(DekId, [u8; 32], [u8; SALT_LEN], usize)> {
     let mut reader = Reader(&head[PREAMBLE_LEN..]);
     let dek_id = DekId(reader.array()?);

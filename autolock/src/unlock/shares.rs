@@ -349,11 +349,6 @@ impl CollectedShares {
         Some((found, false_ones.collect()))
     }
 
-    /// Removes the most recently added share.
-    pub fn forget_last(&mut self) {
-        self.0.pop();
-    }
-
     /// Returns the number of shares.
     pub fn len(&self) -> usize {
         self.0.len()

@@ -56,16 +56,12 @@ impl State {
         first_match(self.user(input), named, prefixed, &|_| true)
     }
 
-    /// Finds a secret by ID, case-insensitive name, or ID prefix.
-    pub fn find_secret(&self, input: &str) -> Lookup<Secret> {
-        self.find_secret_among(input, &|_| true)
-    }
-
     /// Returns the secret with this name, ignoring case.
     pub fn secret_named(&self, name: &str) -> Option<&Arc<Secret>> {
         self.secret_names.get(name)
     }
 
+    /// Finds a secret by ID, case-insensitive name, or ID prefix.
     pub(crate) fn find_secret_among(
         &self,
         input: &str,
@@ -79,10 +75,6 @@ impl State {
     }
 
     /// Finds a config by ID, case-insensitive name, or ID prefix.
-    pub fn find_config(&self, input: &str) -> Lookup<Config> {
-        self.find_config_among(input, &|_| true)
-    }
-
     pub(crate) fn find_config_among(
         &self,
         input: &str,
@@ -216,7 +208,9 @@ mod tests {
     }
 
     fn secret(state: &State, input: &str) -> Result<String, usize> {
-        outcome(state.find_secret(input), |secret| &secret.id)
+        outcome(state.find_secret_among(input, &|_| true), |secret| {
+            &secret.id
+        })
     }
 
     #[test]
@@ -262,7 +256,7 @@ mod tests {
             create_service("s1", service_spec("cc", &[], &[])),
         )
         .unwrap();
-        assert_matches!(state.find_config("aPP"), Lookup::Found(_));
+        assert_matches!(state.find_config_among("aPP", &|_| true), Lookup::Found(_));
         assert_matches!(state.find_service("cc"), Lookup::Found(_));
         assert_matches!(state.find_service("s"), Lookup::Found(_));
         assert_matches!(state.find_service("Cc"), Lookup::NotFound);

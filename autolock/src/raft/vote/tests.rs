@@ -51,7 +51,6 @@ fn round_trip_and_golden() {
         include_bytes!("../../../tests/golden/vote-slot-v1.bin")
     );
     assert_eq!(sealed.len(), SLOT_OVERHEAD + 6);
-    assert_eq!(slot_dek_id(&sealed), Some(ring(1).current().id()));
     sealed.extend_from_slice(&[0; 100]);
     assert_eq!(*open_slot(&sealed, &ring(1), &owner()).unwrap(), b"a vote");
 }

@@ -49,7 +49,6 @@ pub(crate) struct ImportArgs {
 #[derive(Clone, Copy, Debug, clap::ValueEnum)]
 enum Syntax {
     /// With quotes, escapes, and comments, as in Docker Compose
-    #[value(alias = "compose")]
     Dotenv,
     /// Everything after the = is the value, as in an env_file for `docker stack deploy`
     Stack,
