@@ -29,14 +29,13 @@
 //! This crate is pure. It doesn't access files, clocks, or random sources, and it takes salts and
 //! IDs as arguments. File I/O, threads, and openraft's traits are in `waxseal-raft-store`.
 //!
-//! Keys form a chain. A [`Kek`] is derived from the operator's [`UnlockKey`] and the key file's
-//! salt. The KEK seals the node's TLS key and the manager's [`Dek`]. A separate key for each
-//! segment, snapshot, and vote is then derived from the DEK.
+//! Keys form a chain. A [`Kek`](keys::Kek) is derived from the operator's [`UnlockKey`] and the key
+//! file's salt. The KEK seals the node's TLS key and the manager's [`Dek`](keys::Dek). A separate
+//! key for each segment, snapshot, and vote is then derived from the DEK.
 
 pub mod aead;
 pub mod backup;
 mod codec;
-mod compat;
 pub mod key_file;
 pub mod keys;
 mod local_node_state;
@@ -48,37 +47,6 @@ pub mod sealed_file;
 pub mod unlock;
 
 pub use codec::FormatError;
-#[doc(hidden)]
-pub use compat::*;
 pub use local_node_state::{ImpossibleEvent, LocalNodeEvent, LocalNodeState};
 pub use owner::Owner;
-
-// The same items at the top level, where earlier releases had them.
-#[doc(hidden)]
-pub use {
-    aead::{NONCE_LEN, Sealer, TAG_LEN, Tag, Unauthentic},
-    key_file::{
-        KEY_FILE_FORMAT, KeyFile, KeyFileHeader, MAX_KEY_FILE_BYTES, MAX_RETIRED_DEKS, OpenError,
-        RaftKeys, Sealing, TooManyRetiredDeks,
-    },
-    keys::{Dek, DekId, DekRing, Kek, KeyCheck, SALT_LEN},
-    machine_file::{MACHINE_FILE_FORMAT, MAX_MACHINE_FILE_BYTES, MachineFile, MachineOwner},
-    raft::segment::{
-        ChainLink, RECORD_ALIGN, RECORD_HEADER_LEN, RecordHeader, RecordKind, SEGMENT_FORMAT,
-        SEGMENT_HEADER_LEN, SegmentCipher, SegmentHeader, SegmentId, record_disk_len,
-    },
-    raft::snapshot::{
-        CHUNK_HEADER_LEN, ChunkHeader, ChunkKind, MAX_CHUNK_BYTES, SNAPSHOT_FORMAT,
-        SNAPSHOT_HEADER_LEN, SnapshotCipher, SnapshotHeader, SnapshotId,
-    },
-    raft::vote::{SLOT_FORMAT, SLOT_OVERHEAD, open_slot, seal_slot, slot_dek_id},
-    scrub::{scrub_registers, scrub_stack},
-    unlock::key_change::{KeyChange, KeyConflict, UnlockState, plan_key_change},
-    unlock::saved_keys::{MAX_SAVED_KEYS_BYTES, SavedKeys, SavedKeysError, saved_text},
-    unlock::saved_text::{Entry, EntryKind, SavedText, SavedTextError},
-    unlock::shares::{
-        CollectedShares, MAX_SHARES, ParseShareError, SHARE_PREFIX, Share, ShareMismatch,
-        ShareOwner, ShareProgress, SplitError, split,
-    },
-    unlock::unlock_key::{ParseUnlockKeyError, UNLOCK_KEY_LEN, UNLOCK_KEY_PREFIX, UnlockKey},
-};
+pub use unlock::unlock_key::UnlockKey;

@@ -50,7 +50,6 @@
 
 pub mod authority;
 pub mod clock;
-mod compat;
 pub mod import;
 pub mod node;
 pub mod service;
@@ -60,9 +59,6 @@ mod test_roots;
 pub mod test_util;
 pub mod tls;
 pub mod x509;
-
-#[doc(hidden)]
-pub use compat::*;
 
 pub use authority::access::{AccessCa, canonical_host};
 pub use authority::cfssl::{CfsslError, ExternalCertificateError, ExternalIssuer};

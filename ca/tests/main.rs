@@ -1,5 +1,4 @@
 //! Tests of the public API.
 
 mod limbo;
-mod released_names;
 mod service;

@@ -52,9 +52,6 @@ pub struct RolloutPolicy {
     pub on_failure: OnFailure,
 }
 
-/// The name of [`RolloutPolicy`] in 0.3.0 and earlier.
-pub type Following = RolloutPolicy;
-
 impl Default for RolloutPolicy {
     fn default() -> RolloutPolicy {
         RolloutPolicy {

@@ -49,7 +49,7 @@ mod versions;
 
 pub use assignment::{AssignmentSet, TaskNeeds};
 pub use following::{
-    Following, FollowingError, Mode, OnFailure, RolloutPolicy, is_compound_duration, parse_duration,
+    FollowingError, Mode, OnFailure, RolloutPolicy, is_compound_duration, parse_duration,
 };
 pub use object::{
     Kind, MAX_CONFIG_BYTES, MAX_LABELS_BYTES, MAX_NAME_BYTES, MAX_SECRET_BYTES, ObjectError,

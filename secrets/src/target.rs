@@ -42,18 +42,6 @@ pub enum TargetError {
         /// The invalid value, truncated to 64 characters.
         value: String,
     },
-    /// The mode has bits other than permission bits. This variant is kept only for compatibility,
-    /// because [`FileTarget::parse`] ignores such bits.
-    #[error(
-        "malformed file {kind} reference, mode {mode:#o} has bits other than permission bits; use \
-         a mode from 0 to 0777"
-    )]
-    BadMode {
-        /// The kind of object.
-        kind: Kind,
-        /// The invalid mode.
-        mode: u32,
-    },
 }
 
 impl FileTarget {
