@@ -91,6 +91,7 @@ pub use state::{
         cipher::{PayloadCipher, PlainCipher},
         wiped::Wiped,
     },
+    upgrade::{PREVIOUS_RELEASE, is_outdated, oldest_level, raise_level},
     usage::memory_limit_plugin,
 };
 pub use trust::{

@@ -125,6 +125,12 @@ impl LiveConfig {
 }
 
 impl DaemonConfig {
+    /// Returns the highest feature level that this daemon supports.
+    pub(crate) fn feature_level(&self) -> u32 {
+        self.danger_feature_level
+            .unwrap_or(waxseal_cluster::FEATURE_LEVEL)
+    }
+
     pub(crate) fn shutdown_timeout(&self) -> Duration {
         self.live.borrow().shutdown_timeout
     }

@@ -59,7 +59,9 @@ impl MemberError {
     pub(crate) fn should_retry_join(&self) -> bool {
         match self {
             MemberError::Manager(StartError::Join { should_retry, .. }) => *should_retry,
-            MemberError::Manager(StartError::NotCaughtUp { .. }) => true,
+            MemberError::Manager(StartError::NotCaughtUp { .. } | StartError::OldManager(_)) => {
+                true
+            }
             // The manager joined the group, but recording that failed.
             MemberError::NodeFile(_) => true,
             _ => false,
@@ -159,6 +161,7 @@ fn manager_failure(error: &StartError) -> StartFailure {
             _ => StartFailure::Other,
         },
         StartError::Failed(failure) => raft_failure(failure),
+        StartError::OldManager(_) => StartFailure::OldManager,
         StartError::PayloadCipher(PageCipherError::Lock { .. }) => StartFailure::MemoryLock,
         StartError::Join {
             is_unreachable: true,
@@ -173,6 +176,7 @@ pub(crate) fn raft_failure(failure: &Failure) -> StartFailure {
     match failure {
         Failure::Store(error) => store_failure(error),
         Failure::Entry { .. } => StartFailure::UnreadableState,
+        Failure::OldManager(_) => StartFailure::OldManager,
         _ => StartFailure::Other,
     }
 }

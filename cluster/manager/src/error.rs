@@ -101,6 +101,9 @@ pub enum StartError {
         /// True if the leader can't connect to this manager's advertised address.
         is_unreachable: bool,
     },
+    /// Another manager is too old.
+    #[error(transparent)]
+    OldManager(#[from] waxseal_wire::OldManager),
     /// There is no state to recover, because this manager never received any from the others.
     #[error(
         "this manager has no swarm data yet; run `docker swarm init --force-new-cluster` on a \

@@ -43,6 +43,7 @@ mod recovery;
 mod sources;
 #[cfg(test)]
 mod testing;
+mod upgrade;
 
 // Health checks and the leader's tasks, which combine components.
 mod health;

@@ -3,6 +3,7 @@
 use std::{error::Error, sync::Arc};
 
 use waxseal_raft_store::StoreError;
+use waxseal_wire::OldManager;
 
 use crate::types::RaftId;
 
@@ -34,6 +35,9 @@ pub enum Failure {
         #[source]
         source: Arc<dyn Error + Send + Sync>,
     },
+    /// The cluster can't reach a supported feature level, because another manager is too old.
+    #[error(transparent)]
+    OldManager(OldManager),
     /// openraft stopped because of an internal error.
     #[error("Raft stopped ({reason})")]
     Raft {

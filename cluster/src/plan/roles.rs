@@ -17,11 +17,11 @@ use std::cmp::Reverse;
 use crate::{
     State,
     objects::{
-        Cluster, ManagerStatus, Node, NodeObservation, NodeRole, ObserveNodes, Reachability,
-        UpdateCluster, UpdateNode,
+        ManagerStatus, Node, NodeObservation, NodeRole, ObserveNodes, Reachability, UpdateNode,
         command::Op,
         nodes::{MemberView, desired_role, has_quorum, is_manager},
     },
+    raise_level,
     state::feature_level::reported_feature_level,
 };
 
@@ -170,19 +170,8 @@ fn raised_level(state: &State, own_level: u32) -> Option<RoleStep> {
     for node in managers {
         common = common.min(reported_feature_level(node)?);
     }
-    if common <= cluster.feature_level {
-        return None;
-    }
-    let raised = Cluster {
-        feature_level: common,
-        ..Cluster::clone(cluster)
-    };
-    Some(RoleStep::Propose(Box::new(Op::UpdateCluster(Box::new(
-        UpdateCluster {
-            cluster: Some(raised),
-            expected_version: crate::version_of(cluster.meta.as_ref()),
-        },
-    )))))
+    (common > cluster.feature_level)
+        .then(|| RoleStep::Propose(Box::new(raise_level(cluster, common))))
 }
 
 /// Removes at most one member at a time. Learners go first and unreachable members next, because

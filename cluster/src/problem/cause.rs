@@ -252,6 +252,8 @@ pub enum StartFailure {
     UnknownKey,
     /// A newer version wrote the data.
     NewerFormat,
+    /// Another manager runs a version from before the previous release.
+    OldManager,
     /// This version can't apply an entry or a snapshot.
     UnreadableState,
     /// The process may not lock any memory.

@@ -158,9 +158,13 @@ pub fn runs_containers(node: &Node) -> bool {
 /// Returns the feature level that a Waxseal node reports. Returns `None` for a stock Docker Engine
 /// and for a node that hasn't sent its description yet.
 pub fn reported_feature_level(node: &Node) -> Option<u32> {
-    let levels =
-        waxseal_plugins(node).filter_map(|name| name.strip_prefix(LEVEL_PREFIX)?.parse().ok());
-    is_waxseal_node(node).then(|| levels.max().unwrap_or(DEFAULT_LEVEL))
+    is_waxseal_node(node).then(|| announced_level(node).unwrap_or(DEFAULT_LEVEL))
+}
+
+/// Returns the level in a node's plugin list. Every release puts one there.
+pub(super) fn announced_level(node: &Node) -> Option<u32> {
+    let names = waxseal_plugins(node);
+    (names.filter_map(|name| name.strip_prefix(LEVEL_PREFIX)?.parse().ok())).max()
 }
 
 impl crate::objects::ChangeVersions {

@@ -27,6 +27,7 @@ pub(crate) mod secrecy;
 pub(crate) mod sources;
 pub(crate) mod store;
 pub(crate) mod task_index;
+pub(crate) mod upgrade;
 pub(crate) mod usage;
 pub(crate) mod versions;
 

@@ -58,6 +58,7 @@ pub use grpc::status::{
     Reason, engine_text, issuance_status, obstacle_in, problem_text, refusal_status, rejoin_status,
     unknown_node_status, with_advice,
 };
+pub use grpc::versions::OldManager;
 pub use peer::Peer;
 pub use text::{PEER_TEXT_LIMIT, clean_name, clean_text, peer_text};
 pub use tls::sealing::Sealing;

@@ -1,5 +1,5 @@
 //! Tests that data directories and backups from earlier releases open completely.
-//! `tests/golden/released/record` recorded them with the released binaries.
+//! The scripts in `tests/golden/released` recorded them with the released binaries.
 //!
 //! The daemons' clocks start at the time of the recording, so that no certificate, token, or
 //! retention period ever runs out.
@@ -12,6 +12,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use time::OffsetDateTime;
 use waxseal_ca::{Clock, SystemClock};
+use waxseal_cluster::FEATURE_LEVEL;
 use waxseal_tests::{
     DaemonClock, NetworkNamespace, Scene, Waxseal, eventually, fault::NO_BIRTH_TIMES_VARIABLE,
     mounts_below, run, scenario, settled,
@@ -179,6 +180,47 @@ fn backup_is_restored(release: &str) -> Result<()> {
         recording.rejected_data_is_refused(&manager)?;
         features::work(&manager, "log-binary")?;
         stop_tasks(&manager, &worker)
+    })
+}
+
+#[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
+fn a_log_from_every_release_replays_to_the_same_state() -> Result<()> {
+    scenario("replay", |scene| {
+        let recording = Recording::unpack(scene, "history")?;
+        let manager = recording.start("m1")?;
+        manager.reaches("active")?;
+        recording.compare(&manager, |_| true)?;
+        reaches_level(&manager, FEATURE_LEVEL)?;
+        let create = ["secret", "create", "new", "-"];
+        manager.docker.ok_with_input(&create, b"new")?;
+        recording.audit_log_continues(&manager)
+    })
+}
+
+#[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
+fn a_frozen_state_keeps_its_level_until_the_way_back_is_canceled() -> Result<()> {
+    scenario("replay", |scene| {
+        let recording = Recording::unpack(scene, "frozen")?;
+        let manager = recording.start("m1")?;
+        reaches_level(&manager, 16)?;
+        recording.compare(&manager, |_| true)?;
+        let create = ["secret", "create", "new", "-"];
+        let said = manager.docker.fails_with_input(&create, b"new")?;
+        ensure!(said.contains("being given back to Docker"), "{said}");
+        manager.cli.ok_line("takeover cancel --force")?;
+        reaches_level(&manager, FEATURE_LEVEL)?;
+        manager.docker.ok_with_input(&create, b"new")?;
+        recording.audit_log_continues(&manager)
+    })
+}
+
+fn reaches_level(manager: &Waxseal, level: u32) -> Result<()> {
+    eventually(format!("the feature level is {level}"), SOON, || {
+        let status = manager.engine.get("/waxseal/v1/status")?;
+        ensure!(status["group"]["feature_level"] == level, "{status}");
+        Ok(())
     })
 }
 

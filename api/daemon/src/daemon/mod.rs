@@ -170,6 +170,9 @@ impl Daemon {
             if let Control::Member(member) = failed {
                 member.stop(false).await;
             }
+            if failure == StartFailure::OldManager {
+                daemon.resume_when_repaired(true);
+            }
         });
     }
 

@@ -67,6 +67,9 @@ pub(crate) struct NodeFile {
     /// Absent if a daemon before 0.5.0 wrote the file.
     #[prost(message, optional, tag = "16")]
     pub(crate) addresses: Option<StoredAddresses>,
+    /// A feature level that the cluster has reached, or 0 if it's unknown. Only a manager records it.
+    #[prost(uint32, tag = "17")]
+    pub(crate) feature_level: u32,
 }
 
 /// The parts of [`Addresses`](crate::address::Addresses) that older daemons don't read.
@@ -342,6 +345,7 @@ mod tests {
 
     fn member() -> NodeFile {
         NodeFile {
+            feature_level: 0,
             format: NODE_FILE_FORMAT,
             phase: Phase::Member.into(),
             cluster_id: "c".into(),

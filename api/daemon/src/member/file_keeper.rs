@@ -1,12 +1,16 @@
 //! Restores a running node's deleted files from the copies in memory. Otherwise, a manager could
-//! lose the key to its Raft log at the next start.
+//! lose the key to its Raft log at the next start. Also keeps the feature level in `node.pb` current.
 
 use std::{os::unix::fs::MetadataExt, path::Path, sync::Arc, time::Duration};
 
-use waxseal_cluster::chain_text;
+use waxseal_cluster::{State, chain_text};
 use waxseal_manager::until_tick;
 
-use crate::{error::MemberError, files::data_root::NODE_FILE, member::local_manager::LocalManager};
+use crate::{
+    error::MemberError,
+    files::{data_root::NODE_FILE, node_file::NodeFileError},
+    member::local_manager::LocalManager,
+};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -14,6 +18,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 pub(super) async fn keep_files(local_manager: Arc<LocalManager>) {
     let swarm = local_manager.context.storage.root.swarm();
     let home = device_and_inode(&swarm);
+    let mut recorded_level = 0;
     while local_manager.pause(until_tick(CHECK_INTERVAL)).await {
         // If the disk was unmounted, don't write to the bare mount point.
         if home.is_none() || device_and_inode(&swarm) != home {
@@ -23,7 +28,23 @@ pub(super) async fn keep_files(local_manager: Arc<LocalManager>) {
             let error = chain_text(&error);
             tracing::warn!(%error, "failed to restore a deleted node file");
         }
+        if let Err(error) = record_level(&local_manager, &mut recorded_level) {
+            // Without the level, the next start only has to ask the other managers for theirs.
+            tracing::debug!(%error, "failed to record the feature level");
+        }
     }
+}
+
+fn record_level(local_manager: &LocalManager, recorded: &mut u32) -> Result<(), NodeFileError> {
+    let (storage, manager) = (&local_manager.context.storage, local_manager.manager());
+    let level = manager.map_or(0, |manager| manager.read(State::feature_level));
+    if level > *recorded && storage.has_complete_files() {
+        if level > storage.node_file()?.feature_level {
+            storage.change_node_file(|file| file.feature_level = level)?;
+        }
+        *recorded = level;
+    }
+    Ok(())
 }
 
 async fn restore(local_manager: &LocalManager) -> Result<(), MemberError> {

@@ -169,6 +169,10 @@ pub fn repair(failure: StartFailure) -> Option<&'static str> {
             "restore the key file and the log from the same backup, then restart the daemon"
         }
         StartFailure::NewerFormat => "install the newer version of Waxseal that wrote this data",
+        StartFailure::OldManager => {
+            "install Waxseal 0.5.0 on every manager first, including this one; alternatively, stop \
+             the older managers and upgrade them too, and this manager starts automatically"
+        }
         StartFailure::UnreadableState => {
             "install the version of Waxseal that wrote this data, or restore the directory from a \
              backup"

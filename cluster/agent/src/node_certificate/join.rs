@@ -16,8 +16,8 @@ use waxseal_ca::{
 };
 use waxseal_cluster::{date_time, objects::Availability};
 use waxseal_wire::{
-    Credentials, DialError, FEATURE_LEVEL, FEATURES, ManagerChannel, Unreachable, engine_text,
-    peer_text, swarmkit::GetRootCaCertificateRequest, waxseal::HelloRequest,
+    Credentials, DialError, FEATURE_LEVEL, FEATURES, ManagerChannel, OldManager, Unreachable,
+    engine_text, peer_text, swarmkit::GetRootCaCertificateRequest, waxseal::HelloRequest,
 };
 use zeroize::Zeroizing;
 
@@ -82,6 +82,9 @@ pub enum JoinError {
         /// The direction and size of the skew, plus a hint.
         skew: String,
     },
+    /// The manager is too old.
+    #[error("{0}; upgrade the cluster's managers first")]
+    OldManager(OldManager),
     /// The fetched root cannot be used.
     #[error("the cluster's root certificate cannot be used: {0}")]
     Root(#[from] TrustError),
@@ -328,7 +331,7 @@ pub(super) async fn fetch_root(
     let response = call_with_timeout(request, |request| ca.get_root_ca_certificate(request));
     let pem = response.await.map_err(JoinError::Call)?.certificate;
     token.check_bundle(&pem)?;
-    let stock_manager = compare_clocks(&channel, version, clock).await?;
+    let stock_manager = greet(&channel, version, clock).await?;
     let trust = TrustBundle::from_pem(&pem, clock.now()).map_err(from_root_error)?;
     let trust = Arc::new(trust);
     Ok(FetchedRoot {
@@ -337,12 +340,12 @@ pub(super) async fn fetch_root(
     })
 }
 
-/// Exchanges `Hello` messages with the manager and compares clocks. Returns true for a stock
-/// manager, which doesn't support `Hello`.
+/// Exchanges `Hello` messages with the manager, and checks its version and clock. Returns true for a
+/// stock manager, which doesn't support `Hello`.
 ///
 /// The response arrives over an unverified connection, so it is used only to fail the join with
 /// a clearer error than a rejected certificate would produce.
-async fn compare_clocks(
+async fn greet(
     channel: &ManagerChannel,
     version: &str,
     clock: &dyn Clock,
@@ -358,6 +361,7 @@ async fn compare_clocks(
         Err(status) if status.code() == Code::Unimplemented => return Ok(true),
         Err(status) => return Err(JoinError::Call(status)),
     };
+    (channel.check_hello(&response, FEATURE_LEVEL)).map_err(JoinError::OldManager)?;
     let remote = response.server_time.and_then(|time| date_time(&time));
     match remote.and_then(|remote| describe_skew(clock.now(), remote)) {
         Some(skew) => Err(JoinError::Clock { skew }),

@@ -78,6 +78,7 @@ impl Core {
     }
 
     fn encoded(&self, actor: Actor, op: Op) -> Result<Wiped, ProposeError> {
+        self.read(|state| state.check_level_is_supported(&op, self.feature_level))?;
         if let Some((level, what)) = op.required_level() {
             self.read(|state| state.require_level(level, what))?;
         }

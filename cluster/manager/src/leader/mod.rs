@@ -60,6 +60,7 @@ use crate::{
     replica::Replica,
     runner::{FailingLoop, Runner},
     sources::{Eraser, Refresher, Stores},
+    upgrade,
 };
 
 /// Interval between attempts to start the leader's tasks.
@@ -142,6 +143,10 @@ impl LeaderTasks {
                 Some(Ok(leader)) => leader.clone(),
                 Some(Err(_)) | None => return,
             };
+            let raising = upgrade::raise_level_if_due(&self.core, &self.replica);
+            if stopped.run_until_cancelled(raising).await.is_none() {
+                return;
+            }
             match self.begin() {
                 Ok(leading) => self.serve(leading, &mut leader, &term).await,
                 Err(error) => {

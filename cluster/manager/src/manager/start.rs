@@ -42,7 +42,7 @@ use crate::{
         trust::Trust,
     },
     server::{member_connections, serve},
-    sources,
+    sources, upgrade,
 };
 
 /// Interval at which a starting leader polls for its services to come up. There is no notification
@@ -161,7 +161,7 @@ impl Manager {
         // 2. With `ForceNew`, record that the previous managers are no longer members before they
         //    can connect, since they still consider this manager part of their cluster.
         if matches!(start, Start::ForceNew) {
-            catch_up(&replica).await?;
+            catch_up(&core, &replica).await?;
             replica.status.go_live();
             mark_former_managers(&core).await?;
             cancel_own_demotion(&core).await?;
@@ -227,7 +227,7 @@ impl Manager {
             return Ok(());
         }
         if !matches!(start, Start::ForceNew) {
-            catch_up(replica).await?;
+            catch_up(&self.core, replica).await?;
             replica.status.go_live();
         }
         let recovery = self.recovery_cause(&start);
@@ -417,14 +417,16 @@ async fn open_replica(
     Ok((replica, state))
 }
 
-/// Waits until the only voter is the leader and has applied its log.
-async fn catch_up(replica: &Replica) -> Result<(), StartError> {
+/// Waits until the only voter is the leader, has applied its log, and accepts changes.
+async fn catch_up(core: &Core, replica: &Replica) -> Result<(), StartError> {
     if replica.members().is_empty() {
         return Err(refused("the log has no membership"));
     }
     let within = CATCH_UP_TIMEOUT;
     let led = tokio::time::timeout(within, replica.wait_until_leader()).await;
-    Ok(led.or(Err(StartError::NotCaughtUp { within }))??)
+    led.or(Err(StartError::NotCaughtUp { within }))??;
+    upgrade::raise_level_if_due(core, replica).await;
+    Ok(())
 }
 
 fn refused(reason: impl Into<String>) -> StartError {
@@ -530,6 +532,8 @@ fn spawn_common_tasks(
     tasks.spawn(replica.clone().keep_audit_log(core(), stopped()));
     tasks.spawn(replica.clone().keep_address(stopped()));
     tasks.spawn(replica.clone().keep_trust(stopped()));
+    let raising = upgrade::raise_level_eventually(core(), replica.clone());
+    tasks.spawn(stopped().run_until_cancelled_owned(raising));
     let dropping = Arc::clone(&leader_tasks.stores).drop_outdated_clients(core());
     tasks.spawn(stopped().run_until_cancelled_owned(dropping));
     tasks.spawn(introduce_engines(core(), changes.clone(), stopped()));

@@ -102,6 +102,10 @@ impl Replica {
                     continue;
                 }
             };
+            let checking = channel.check_version(core.feature_level);
+            if let Ok(Err(old)) = time::timeout(FIND_LEADER_TIMEOUT, checking).await {
+                return Err(old.into());
+            }
             match self.ask_one_to_join(&channel, cluster, core).await {
                 Ok(Answer::Joined(joined)) => return Ok(joined),
                 Ok(Answer::Ask(leader)) => queue.push_front(leader.addr),

@@ -6,3 +6,4 @@ pub(crate) mod features;
 mod redact;
 pub(crate) mod status;
 pub(crate) mod updates;
+pub(crate) mod versions;

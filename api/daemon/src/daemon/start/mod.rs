@@ -1,5 +1,6 @@
 //! Starts this node from its stored state, at daemon startup and when a manager is unlocked.
 
+mod old_managers;
 mod restore_from_log;
 mod retry;
 
@@ -8,7 +9,10 @@ use std::sync::Arc;
 use waxseal_autolock::{LocalNodeEvent, LocalNodeState, UnlockKey};
 use waxseal_cluster::{chain_text, problem::StartFailure};
 
-use self::restore_from_log::{restore_certificates, restore_node_file};
+use self::{
+    old_managers::check_other_managers,
+    restore_from_log::{restore_certificates, restore_node_file},
+};
 use crate::{
     address::host_of,
     daemon::{Control, Daemon, LOCKED_TEXT, status::view::View},
@@ -148,6 +152,7 @@ impl Daemon {
         file: NodeFile,
         unlock_key: Option<UnlockKey>,
     ) -> Result<Member, MemberError> {
+        check_other_managers(&self.context, &file).await?;
         let now = self.context.clock.now();
         let disk = &self.context.config.disk;
         let mut keys = Keys::open(disk, &self.context.storage.root.swarm(), unlock_key)?;
@@ -175,6 +180,6 @@ impl Daemon {
         addr: &str,
     ) {
         self.enter_error_state(control, error.failure(), chain_text(error), addr);
-        self.resume_when_repaired(error.is_full());
+        self.resume_when_repaired(error.is_full() || error.failure() == StartFailure::OldManager);
     }
 }

@@ -7,7 +7,7 @@ use std::{net::SocketAddr, sync::Arc};
 
 use waxseal_autolock::{Owner, key_file::KeyFile};
 use waxseal_ca::{LiveTls, NodeCredentials, NodeKey, TrustBundle};
-use waxseal_manager::{FEATURE_LEVEL, LogContent, StartError};
+use waxseal_manager::{LogContent, StartError};
 
 use crate::{
     context::DaemonContext,
@@ -141,7 +141,7 @@ async fn read_log(
         node_id: keys.header.node_id.clone(),
         raft_id: raft.raft_id,
     };
-    let level = context.config.danger_feature_level.unwrap_or(FEATURE_LEVEL);
+    let level = context.config.feature_level();
     let dir = context.storage.raft_dir();
     let content = LogContent::read(Arc::clone(disk), dir, owner, raft.deks(), level).await?;
     Ok(Some(content))

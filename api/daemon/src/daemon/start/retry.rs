@@ -1,4 +1,5 @@
-//! Retries a failed start after the clock is set, a disk is mounted, or disk space is freed.
+//! Retries a failed start after the clock is set, a disk is mounted, disk space is freed, or an older
+//! manager has stopped.
 
 use std::{
     collections::BTreeSet,
@@ -13,8 +14,8 @@ use crate::{daemon::Daemon, storage::NodeStorage};
 
 /// Polling interval for clock changes and new mounts.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
-/// Interval between attempts while the disk is full.
-const FULL_DISK_RETRY_INTERVAL: Duration = Duration::from_secs(10);
+/// Interval between attempts if only a new attempt can show that the cause is gone.
+const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// A jump larger than this, relative to the monotonic clock, means the wall clock was adjusted.
 const MIN_CLOCK_STEP: time::Duration = time::Duration::MINUTE;
 
@@ -59,8 +60,8 @@ fn mounts_below(table: &str, root: &Path) -> BTreeSet<String> {
 
 impl Daemon {
     /// Retries a failed start when the clock is set, which may make certificates valid, or when a
-    /// disk is mounted. With `is_full`, also retries periodically.
-    pub(crate) fn resume_when_repaired(self: &Arc<Daemon>, is_full: bool) {
+    /// disk is mounted. With `is_periodic`, also retries periodically.
+    pub(crate) fn resume_when_repaired(self: &Arc<Daemon>, is_periodic: bool) {
         let daemon = Arc::downgrade(self);
         let (clock, stopped) = (Arc::clone(&self.context.clock), self.stopped.clone());
         let reference = ClockReference::new(&*clock);
@@ -76,8 +77,7 @@ impl Daemon {
                 };
                 let is_repaired =
                     reference.was_set(&*clock) || mounts(&daemon.context.storage) != before;
-                if is_repaired || (is_full && reference.since.elapsed() >= FULL_DISK_RETRY_INTERVAL)
-                {
+                if is_repaired || (is_periodic && reference.since.elapsed() >= RETRY_INTERVAL) {
                     tracing::info!(
                         "restarting the node because the cause of its failure may be fixed"
                     );

@@ -12,6 +12,7 @@ mod group;
 mod joins;
 mod levels;
 mod moves;
+mod old_versions;
 mod pauses;
 mod recovery;
 mod roles;
