@@ -7,7 +7,7 @@ use waxseal_api_types::{
     findings::{Finding, Severity},
 };
 use waxseal_cluster::{
-    State, counted, is_waxseal_node,
+    PREVIOUS_RELEASE, State, counted, is_outdated, is_waxseal_node,
     objects::{Node, NodeState},
     plan::{
         LABEL_VERSION, PLUGIN_ENGINE_LOST, PLUGIN_ENGINE_OFFLINE, PLUGIN_ISOLATED,
@@ -45,6 +45,7 @@ pub(super) fn check(inputs: &Inputs, state: &State, findings: &mut Vec<Finding>)
         }
         let is_explained = has(Code::EngineUnavailable) || has(Code::EngineLiveRestore);
         found.extend(engine(node, &name).filter(|_| !is_explained));
+        found.extend(outdated(node, &name));
         if !has(Code::ClockSkew) {
             found.extend(clock(inputs, node, &name));
         }
@@ -113,6 +114,16 @@ fn skew(ahead_millis: i64, name: &str) -> Option<Finding> {
     Some(finding(Code::ClockSkew, text).severity(severity).fix(fix))
 }
 
+fn outdated(node: &Node, name: &str) -> Option<Finding> {
+    is_outdated(node).then(|| {
+        let text = format!(
+            "{name} runs a version of Waxseal from before {PREVIOUS_RELEASE}, so it keeps its tasks \
+             but gets no new or changed ones"
+        );
+        finding(Code::MixedVersions, text).fix(format!("upgrade Waxseal on {name}"))
+    })
+}
+
 /// Managers of different versions hold back features. An older worker is only worth a notice.
 fn versions(state: &State) -> Option<Finding> {
     let version = |node: &Node| {
@@ -128,7 +139,9 @@ fn versions(state: &State) -> Option<Finding> {
             .nodes()
             .filter(|node| node.status().state() != NodeState::Down)
     };
-    let all: BTreeSet<_> = nodes().filter_map(|node| version(node)).collect();
+    // An outdated node has its own finding.
+    let supported = nodes().filter(|node| !is_outdated(node));
+    let all: BTreeSet<_> = supported.filter_map(|node| version(node)).collect();
     let managers = state.nodes().filter(|node| node.manager_status.is_some());
     let of_managers: BTreeSet<_> = managers.filter_map(|node| version(node)).collect();
     let (who, versions, severity) = match (of_managers.len(), all.len()) {

@@ -111,6 +111,13 @@ pub(super) fn explain(
                 ),
             )
         }
+        Obstacle::OldWorker(node) => {
+            let label = state.node_label(node);
+            (
+                format!("the Waxseal daemon on {label} is too old to get new tasks"),
+                format!("upgrade Waxseal on {label}"),
+            )
+        }
         Obstacle::Cleartext(node) => {
             let label = state.node_label(node);
             (

@@ -1,5 +1,5 @@
-//! Restarts a slot's previous task while its update waits for a newer Docker Engine. Otherwise, one
-//! crash would stop the replica until someone upgrades the engine.
+//! Restarts a slot's previous task while its update waits for a newer Docker Engine or worker.
+//! Otherwise, one crash would stop the replica until someone upgrades the node.
 
 use super::{
     Draft, View, fill_vacancy,
@@ -8,11 +8,12 @@ use super::{
     succession::lacks_engine,
 };
 use crate::{
+    is_outdated,
     objects::{Service, Task, TaskState, tasks::is_waiting, update_config::Order},
     observed_state,
     plan::{
         scheduler::{
-            engine_options::{required_option, spec_digest},
+            engine_options::{is_same_spec, required_option},
             filter::EngineRequirements,
         },
         task::active_since,
@@ -20,7 +21,7 @@ use crate::{
 };
 
 /// Returns the slot's last task that reached a node, if that task has an earlier spec and `new` has
-/// no suitable engine.
+/// no suitable node.
 pub(super) fn previous_task<'a>(
     view: &View<'_>,
     service: &Service,
@@ -29,14 +30,16 @@ pub(super) fn previous_task<'a>(
 ) -> Option<&'a Task> {
     let must_encrypt = |task: &Task| EngineRequirements::from_task(task, view.state).must_encrypt;
     let has_option = || required_option(view.state, new.spec()).is_some();
-    if !is_waiting(new) || !has_option() && !must_encrypt(new) {
+    let has_old_workers = || view.outdated_nodes().next().is_some();
+    if !is_waiting(new) || !has_option() && !must_encrypt(new) && !has_old_workers() {
         return None;
     }
     let has_reached_node = |task: &&Task| observed_state(task) >= TaskState::Assigned;
     let assigned = slot.tasks.iter().copied().filter(has_reached_node);
     let last = assigned.max_by_key(|task| active_since(task))?;
-    // With the same digest, `new` can run on the same node, so it doesn't need a fallback.
-    let needs_more = has_option() && spec_digest(last.spec()) != spec_digest(new.spec())
+    // With the same spec, `new` can run on the same node, so it doesn't need a fallback.
+    let is_on_old_worker = view.node(&last.node_id).is_some_and(is_outdated);
+    let needs_more = (has_option() || is_on_old_worker) && !is_same_spec(last.spec(), new.spec())
         || must_encrypt(new) && !must_encrypt(last);
     (needs_more && lacks_engine(view, service, new)).then_some(last)
 }

@@ -25,6 +25,8 @@ pub(super) use waiting::{restarting_tasks, tasks_awaiting_restart};
 #[cfg(test)]
 mod tests;
 
+use std::cell::OnceCell;
+
 use time::OffsetDateTime;
 
 pub use self::update::rollback_blocker;
@@ -41,7 +43,7 @@ use super::{
     versions,
 };
 use crate::{
-    RELEASE_0_4_LEVEL, State, Watchlist, is_final,
+    RELEASE_0_4_LEVEL, State, Watchlist, is_final, is_outdated,
     objects::{
         Node, Service, Task, TaskChange, TaskOrigin, TaskState,
         command::Op,
@@ -70,9 +72,29 @@ pub struct Planned {
 pub(super) struct View<'a> {
     state: &'a State,
     now: OffsetDateTime,
+    /// The IDs of the outdated nodes, filled in on demand.
+    outdated: OnceCell<Vec<String>>,
 }
 
 impl<'a> View<'a> {
+    fn new(state: &'a State, now: OffsetDateTime) -> View<'a> {
+        let outdated = OnceCell::new();
+        View {
+            state,
+            now,
+            outdated,
+        }
+    }
+
+    /// Returns the nodes that run a version from before the previous release.
+    fn outdated_nodes(&self) -> impl Iterator<Item = &Node> {
+        let ids = self.outdated.get_or_init(|| {
+            let outdated = self.state.nodes().filter(|node| is_outdated(node));
+            outdated.map(|node| node.id.clone()).collect()
+        });
+        ids.iter().filter_map(|id| self.node(id))
+    }
+
     fn node(&self, id: &str) -> Option<&'a Node> {
         self.state.node(id).map(|node| &**node)
     }
@@ -132,7 +154,7 @@ pub(super) fn has_ended(
     tasks: &[&Task],
     now: OffsetDateTime,
 ) -> bool {
-    let view = View { state, now };
+    let view = View::new(state, now);
     let slot = Slot {
         tasks: tasks.to_vec(),
         ..Slot::new(Place::Slot(0))
@@ -153,7 +175,7 @@ pub fn orchestrate_due(
     now: OffsetDateTime,
     ids: &mut dyn FnMut() -> String,
 ) -> Planned {
-    let view = View { state, now };
+    let view = View::new(state, now);
     let (mut planned, mut turns) = (Planned::default(), Vec::new());
     for id in watchlist.due(state, now) {
         let mut draft = plan_service(&view, &id, ids);

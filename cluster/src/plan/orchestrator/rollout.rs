@@ -51,7 +51,7 @@ impl<'a> Rollout<'a> {
 
     /// Returns true if some node could run a task with the new spec.
     pub(super) fn is_placeable(&self) -> bool {
-        let View { state, now } = *self.view;
+        let View { state, now, .. } = *self.view;
         *(self.is_placeable).get_or_init(|| unplaceable(state, self.service, now).is_none())
     }
 

@@ -1,8 +1,9 @@
 //! Passes a slot's home to its next task. Also keeps an update from stopping a task if no Docker
-//! Engine is new enough to run the replacement.
+//! Engine or worker is new enough to run the replacement.
 
 use super::{Draft, View, global::is_eligible, slot::Slot};
 use crate::{
+    is_outdated,
     objects::{Home, Node, Service, Task, TaskState, nodes::takes_new_tasks, tasks::is_wanted},
     observed_state,
     plan::{
@@ -12,8 +13,9 @@ use crate::{
             saved::{MAX_SAVED_SLOT, former_home},
         },
         scheduler::{
-            engine_options::{may_return, outdated_home, required_option, spec_digest},
+            engine_options::{is_same_spec, may_return, outdated_home, required_option},
             filter::EngineRequirements,
+            old_workers::is_too_old,
         },
     },
 };
@@ -51,12 +53,17 @@ pub(super) fn save_home(
     }
 }
 
-/// Returns true if the engine is too old for a task on every node that could otherwise run it. Its
-/// predecessor then keeps running, regardless of the update order.
+/// Returns true if every node that could otherwise run a task has an engine or a daemon that is too
+/// old for it. Its predecessor then keeps running, regardless of the update order.
 pub(super) fn lacks_engine(view: &View<'_>, service: &Service, task: &Task) -> bool {
     let option = required_option(view.state, task.spec());
     let engine = EngineRequirements::from_task(task, view.state);
-    if observed_state(task) >= TaskState::Assigned || option.is_none() && !engine.must_encrypt {
+    let is_old_candidate = |node: &Node| {
+        (task.node_id.is_empty() || task.node_id == node.id) && is_eligible(service, node)
+    };
+    if observed_state(task) >= TaskState::Assigned
+        || option.is_none() && !engine.must_encrypt && !view.outdated_nodes().any(is_old_candidate)
+    {
         return false;
     }
     // An offline engine's version is unknown, but the update must keep waiting.
@@ -64,6 +71,7 @@ pub(super) fn lacks_engine(view: &View<'_>, service: &Service, task: &Task) -> b
         takes_new_tasks(node)
             && engine.are_met_by(node)
             && (option.is_none_or(|it| !it.is_ignored_by(node)) || may_return(task, node))
+            && !is_too_old(view.state, task, node)
             && is_eligible(service, node)
     };
     match view.node(&task.node_id) {
@@ -76,7 +84,8 @@ pub(super) fn lacks_engine(view: &View<'_>, service: &Service, task: &Task) -> b
 pub(super) fn next_lacks_engine(view: &View<'_>, service: &Service, slot: &Slot<'_>) -> bool {
     let is_possible = matches!(slot.place, Place::Slot(_))
         && (required_option(view.state, service.spec().task()).is_some()
-            || EngineRequirements::from_service(service, view.state).must_encrypt);
+            || EngineRequirements::from_service(service, view.state).must_encrypt
+            || view.outdated_nodes().next().is_some());
     is_possible
         && build_task(service, None, &slot.place, String::new(), view.now).is_ok_and(|mut task| {
             inherit(view, service, slot, &mut task);
@@ -84,13 +93,14 @@ pub(super) fn next_lacks_engine(view: &View<'_>, service: &Service, slot: &Slot<
         })
 }
 
-/// Returns true if a node has a global service's task, and its engine is too old for a replacement.
+/// Returns true if a node has a global service's task, and is too old for a replacement.
 pub(super) fn keeps_global_task(view: &View<'_>, service: &Service, node: &Node) -> bool {
     let spec = service.spec().task();
     let is_kept = |task: &Task| {
-        observed_state(task) < TaskState::Assigned || spec_digest(task.spec()) != spec_digest(spec)
+        observed_state(task) < TaskState::Assigned || !is_same_spec(task.spec(), spec)
     };
-    required_option(view.state, spec).is_some_and(|option| option.is_ignored_by(node))
+    (is_outdated(node)
+        || required_option(view.state, spec).is_some_and(|option| option.is_ignored_by(node)))
         && (view.state.tasks_of_node(&node.id))
             .any(|task| task.service_id == service.id && is_wanted(task) && is_kept(task))
 }

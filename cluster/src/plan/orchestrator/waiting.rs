@@ -69,7 +69,7 @@ fn waiting_slots<'a>(state: &'a State, service: &Service) -> Vec<WaitingSlot<'a>
     let waiting = slots.values().filter_map(|slot| {
         let newest = *slot.tasks.last().filter(|task| is_final(task))?;
         let now = status_time(newest)?;
-        let view = &View { state, now };
+        let view = &View::new(state, now);
         let SlotState::Due { at, last } = settle(view, service, slot, &mut Changes::default())?
         else {
             return None;

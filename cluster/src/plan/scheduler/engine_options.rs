@@ -6,7 +6,10 @@
 use prost::Message;
 use sha2::{Digest, Sha256};
 
-use super::filter::{EngineRequirements, Unfit};
+use super::{
+    filter::{EngineRequirements, Unfit},
+    old_workers::is_too_old,
+};
 use crate::{
     State,
     objects::{
@@ -109,7 +112,7 @@ pub(super) fn excepted_nodes<'a>(state: &'a State, task: &Task) -> Vec<&'a str> 
     excepted.map(|node| node.id.as_str()).collect()
 }
 
-/// Returns the node that has a task's data, if its engine is too old for the task. The task waits
+/// Returns the node that has a task's data, if that node is too old for the task. The task waits
 /// for an upgrade there, instead of starting elsewhere without its data.
 pub(in crate::plan) fn outdated_home<'a>(
     state: &'a State,
@@ -120,21 +123,31 @@ pub(in crate::plan) fn outdated_home<'a>(
     (old_engine(state, task, node).is_some() && is_eligible(service, node)).then_some(&**node)
 }
 
-/// Returns the reason that a node's engine is too old for a task, if it is.
+/// Returns the reason that a node's engine or daemon is too old for a task, if it is.
 pub(super) fn old_engine(state: &State, task: &Task, node: &Node) -> Option<Unfit> {
     let encryption = EngineRequirements::from_task(task, state).unfit_for_encryption(node);
     let is_ignored = required_option(state, task.spec()).is_some_and(|it| it.is_ignored_by(node));
     (encryption.filter(|unfit| *unfit == Unfit::Cleartext))
         .or((is_ignored && !may_return(task, node)).then_some(Unfit::OldEngine))
+        .or_else(|| is_too_old(state, task, node).then_some(Unfit::OldWorker))
 }
 
-/// Returns a spec's digest, or an empty value if the spec has no required options. The digest
-/// ignores `--force`, the placement, the restart policy, the registry credentials, and the order of
-/// the lists that the Docker CLI reorders.
+/// Returns a spec's digest, or an empty value if the spec has no required options.
 pub(in crate::plan) fn spec_digest(spec: &TaskSpec) -> Vec<u8> {
     if !used_options(spec).any(|option| option.is_required) {
         return Vec::new();
     }
+    Sha256::digest(normalized(spec).encode_to_vec()).to_vec()
+}
+
+/// Returns true if two specs ask the same of a node.
+pub(in crate::plan) fn is_same_spec(one: &TaskSpec, other: &TaskSpec) -> bool {
+    one == other || normalized(one) == normalized(other)
+}
+
+/// Removes `--force`, the placement, the restart policy, and the registry credentials from a spec,
+/// and sorts the lists that the Docker CLI reorders.
+fn normalized(spec: &TaskSpec) -> TaskSpec {
     let mut spec = spec.clone();
     (spec.force_update, spec.placement, spec.restart) = (0, None, None);
     let container = spec.container.get_or_insert_default();
@@ -143,7 +156,7 @@ pub(in crate::plan) fn spec_digest(spec: &TaskSpec) -> Vec<u8> {
     container.secrets.sort_by_cached_key(Message::encode_to_vec);
     container.configs.sort_by_cached_key(Message::encode_to_vec);
     container.ulimits.sort_by_cached_key(Message::encode_to_vec);
-    Sha256::digest(spec.encode_to_vec()).to_vec()
+    spec
 }
 
 /// Native tasks don't use the engine.

@@ -6,6 +6,7 @@ use super::{
     constraint::{Constraint, parse_constraints},
     engine_options::{EngineOption, may_return, required_option},
     load::Load,
+    old_workers::is_too_old,
 };
 use crate::{
     counted,
@@ -62,6 +63,8 @@ pub(super) enum Unfit {
     UnknownEngine,
     /// The node's Docker Engine would ignore one of the task's mount or security options.
     OldEngine,
+    /// The node's daemon is from before the previous release.
+    OldWorker,
     HostPort,
     /// The node already runs the maximum number of tasks for this service.
     MaxReplicas,
@@ -92,6 +95,7 @@ impl Unfit {
             Unfit::Constraint => "scheduling constraints not satisfied",
             Unfit::Platform => "unsupported platform",
             Unfit::OldEngine => "Docker Engine too old",
+            Unfit::OldWorker => "Waxseal daemon too old",
             Unfit::HostPort => "host-mode port already in use",
         };
         format!("{what} on {nodes}")
@@ -100,6 +104,7 @@ impl Unfit {
 
 /// A task's requirements, computed once for all tasks with the same spec.
 pub(super) struct TaskRequirements<'a> {
+    state: &'a State,
     task: &'a Task,
     spec: &'a TaskSpec,
     /// `None` if the constraints are malformed, in which case no node satisfies them.
@@ -134,6 +139,7 @@ impl<'a> TaskRequirements<'a> {
             native_limit: state.native_limit(),
             nodes_in_former_networks: state.nodes_with_predecessors(&networks),
             networks,
+            state,
             task,
             spec,
             constraints: parse_constraints(constraints).ok(),
@@ -205,6 +211,9 @@ impl<'a> TaskRequirements<'a> {
         }
         if self.option.is_some_and(|it| it.is_ignored_by(node)) && !may_return(self.task, node) {
             return Some(Unfit::OldEngine);
+        }
+        if is_too_old(self.state, self.task, node) {
+            return Some(Unfit::OldWorker);
         }
         self.unfit_now(load)
     }

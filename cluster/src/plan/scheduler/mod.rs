@@ -11,13 +11,17 @@ pub(super) mod filter;
 mod holds;
 pub(super) mod load;
 pub(super) mod obstacle;
+pub(super) mod old_workers;
 pub(super) mod returns;
 mod spread;
 
 #[cfg(test)]
 mod tests;
 
-use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::{
+    cell::LazyCell,
+    collections::{BTreeMap, BTreeSet, HashSet},
+};
 
 use time::OffsetDateTime;
 
@@ -137,11 +141,12 @@ pub fn unplaceable(state: &State, service: &Service, now: OffsetDateTime) -> Opt
     let cluster = state.cluster().map(AsRef::as_ref);
     // Invalid specs are rejected elsewhere.
     let mut task = build_task(service, cluster, &Place::Slot(1), String::new(), now).ok()?;
-    // A replacement with an unchanged spec may return to an older engine.
+    // A replacement with an unchanged spec may return to an older engine or worker.
     let current = state.tasks_of_service(&service.id).find(|it| is_wanted(it));
     task.home = current
         .and_then(|it| next_home(&[&**it], now))
         .map(Box::new);
+    task.slot = current.map_or(task.slot, |it| it.slot);
     let needs = TaskRequirements::from_task(&task, state)?;
     let is_global = matches!(
         service.spec().mode,
@@ -192,6 +197,7 @@ fn waiting_task_groups<'a>(
         .map(|task| (task.service_id.as_str(), task.slot))
         .collect();
     let is_restart = |task: &Task| has_run.contains(&(task.service_id.as_str(), task.slot));
+    let precedents = LazyCell::new(|| old_workers::Precedents::new(state));
     for task in services.iter().flat_map(|id| waiting.get(id)) {
         if let Err(fault) = check_outgoing_task(task) {
             if let Some(changes) = turns.get_mut(&*task.service_id)
@@ -208,6 +214,7 @@ fn waiting_task_groups<'a>(
             task.identity.is_some(),
             task.variables.is_empty(),
             engine_options::excepted_nodes(state, task),
+            precedents.nodes(task),
         );
         let key = (&task.service_id, version, kind);
         groups.entry(key).or_default().push(task);

@@ -37,6 +37,8 @@ pub enum Obstacle<'a> {
     OldEngine(&'a Node, &'static EngineOption),
     /// This node's Docker Engine wouldn't encrypt one of the task's networks.
     Cleartext(&'a Node),
+    /// This node runs a version of Waxseal from before the previous release.
+    OldWorker(&'a Node),
     /// The node has too little CPU, memory, or generic resources left.
     Resources,
     /// The node already has as many of the service's tasks as the service allows.
@@ -93,6 +95,7 @@ impl<'a> Obstacle<'a> {
             Obstacle::Drained(node) if node.manager_status.is_some() && last_run.is_none() => 2,
             Obstacle::OldEngine(..)
             | Obstacle::Cleartext(_)
+            | Obstacle::OldWorker(_)
             | Obstacle::Resources
             | Obstacle::MaxReplicas
             | Obstacle::HostPort { .. } => 3,
@@ -205,6 +208,7 @@ fn obstacle_on<'a>(
             return Obstacle::OldEngine(node, option);
         }
         Some(Unfit::Cleartext) => return Obstacle::Cleartext(node),
+        Some(Unfit::OldWorker) => return Obstacle::OldWorker(node),
         Some(_) => return Obstacle::Unsupported,
     }
     // 2. Check the tasks that are going to stay on the node.

@@ -5,6 +5,7 @@ mod generic;
 mod limitations;
 mod native_limit;
 mod old_engines;
+mod old_workers;
 
 use std::collections::BTreeMap;
 

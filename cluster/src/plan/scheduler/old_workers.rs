@@ -1,0 +1,58 @@
+//! Keeps new tasks off the workers that run a version from before the previous release.
+//!
+//! Such a worker keeps its tasks, because they would keep running there if the managers moved them.
+//! It also restarts them with the same spec, so that a crash doesn't become an outage.
+
+use std::collections::HashMap;
+
+use super::engine_options::is_same_spec;
+use crate::{
+    State, is_outdated,
+    objects::{Node, Task, TaskState},
+    observed_state,
+};
+
+/// Returns true if a node's version keeps it from getting a task.
+pub(in crate::plan) fn is_too_old(state: &State, task: &Task, node: &Node) -> bool {
+    is_outdated(node)
+        && !state
+            .tasks_of_node(&node.id)
+            .any(|old| is_precedent(old, task))
+}
+
+/// Returns true if `old` shows that its node can run `task`.
+fn is_precedent(old: &Task, task: &Task) -> bool {
+    (&old.service_id, old.slot) == (&task.service_id, task.slot)
+        && observed_state(old) >= TaskState::Assigned
+        && is_same_spec(old.spec(), task.spec())
+}
+
+/// The tasks of all outdated workers, by service ID and slot.
+pub(super) struct Precedents<'a>(HashMap<(&'a str, u64), Vec<&'a Task>>);
+
+impl<'a> Precedents<'a> {
+    pub(super) fn new(state: &'a State) -> Precedents<'a> {
+        let mut by_slot: HashMap<_, Vec<&Task>> = HashMap::new();
+        let outdated = state.nodes().filter(|node| is_outdated(node));
+        for task in outdated.flat_map(|node| state.tasks_of_node(&node.id)) {
+            by_slot
+                .entry((&*task.service_id, task.slot))
+                .or_default()
+                .push(task);
+        }
+        Precedents(by_slot)
+    }
+
+    /// Returns the IDs of the outdated workers that can run a task.
+    pub(super) fn nodes(&self, task: &'a Task) -> Vec<&'a str> {
+        let earlier = self
+            .0
+            .get(&(&*task.service_id, task.slot))
+            .into_iter()
+            .flatten();
+        let found = earlier.filter(|old| {
+            (task.node_id.is_empty() || task.node_id == old.node_id) && is_precedent(old, task)
+        });
+        found.map(|old| old.node_id.as_str()).collect()
+    }
+}
