@@ -139,7 +139,7 @@ pub(crate) async fn check_due(
 /// Brings this manager's state up to date, and fetches the reports that only the leader has. Returns
 /// `None` if the state may be outdated.
 async fn ask_leader(store: &dyn Store) -> Option<Reports> {
-    // An older leader may not know the calls for features that the cluster doesn't use.
+    // Skip the calls for features that the cluster doesn't use.
     let uses = |state: &State| {
         let has_origins = state.secrets_with_origin().next().is_some();
         (state.identity_authority().is_some(), has_origins)
@@ -155,8 +155,7 @@ async fn ask_leader(store: &dyn Store) -> Option<Reports> {
         fetch(has_origins, refreshes, |report| &report.secret_id),
     );
     let mut awaits_nodes = false;
-    // A leader from an earlier release has no reports at all.
-    if let Some(nodes) = nodes.as_ref().filter(|nodes| !nodes.is_empty()) {
+    if let Some(nodes) = &nodes {
         store.with_applied_state(0, &mut |state| {
             awaits_nodes = state
                 .nodes()

@@ -23,7 +23,6 @@ mod monitor;
 mod machine;
 
 // Checks that run before openraft, and offline operations on the log.
-mod compat;
 mod eligibility;
 pub mod offline;
 

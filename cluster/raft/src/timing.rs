@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 pub(crate) const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(175);
-/// How long after a leader's last message a follower won't help elect another leader. Leaders and
-/// followers that run 0.3.0 or earlier rely on the same value.
+/// How long after a leader's last message a follower won't help elect another leader. Managers of
+/// the previous release rely on the same value.
 pub(crate) const FOLLOWER_LEASE: Duration = Duration::from_millis(1_000);
 /// How long a leader serves reads after it sent a message that a quorum acknowledged. It is shorter
 /// than [`FOLLOWER_LEASE`] because clocks run at different speeds.

@@ -3,7 +3,6 @@
 mod features;
 mod followers;
 mod leaks;
-mod mixed;
 mod released;
 mod robustness;
 mod upgrade;

@@ -90,10 +90,6 @@ async fn status(State(api): State<ApiState>) -> Result<Response, Problem> {
 }
 
 async fn reports(api: &ApiState, service_id: &str) -> Result<Reports, ApiError> {
-    // An older leader doesn't support the request, but its cluster has no authority either.
-    if api.read(|it| it.identity_authority().is_none()).await? {
-        return Ok(Reports::new());
-    }
     let held = api.store.held_identities(service_id).await?.into_iter();
     Ok(held
         .map(|identity| (identity.task_id.clone(), identity))

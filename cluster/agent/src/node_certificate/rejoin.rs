@@ -84,8 +84,6 @@ pub(crate) enum RejoinError {
          and join again"
     )]
     NotAWorker,
-    #[error("the manager didn't check the token; upgrade all managers to Waxseal 0.4.0 or later")]
-    TokenIgnored,
     #[error(
         "the cluster uses a CA that was marked as compromised after its state was saved; on a \
          manager, run `waxseal ca rotate --compromised --deadline 10s` (add --cert and --key to \
@@ -111,9 +109,7 @@ impl RejoinError {
             Error::Certificate(error) => error.obstacle(),
             Error::Key(_) | Error::NoBinding => Obstacle::Other,
             // Only `waxseal node rejoin` gets these, and their messages say how to run it again.
-            Error::Join(_) | Error::NotAWorker | Error::TokenIgnored | Error::Compromised => {
-                Obstacle::Other
-            }
+            Error::Join(_) | Error::NotAWorker | Error::Compromised => Obstacle::Other,
         }
     }
 
@@ -450,8 +446,6 @@ pub(super) fn issued_chain(outcome: Option<Outcome>) -> Result<IssuedChain, Rejo
 fn from_status(status: tonic::Status) -> RejoinError {
     match status.code() {
         tonic::Code::Unimplemented => RejoinError::Unsupported,
-        // Older Waxseal releases return this error to callers without a certificate.
-        _ if Reason::of(&status) == Some(Reason::NeedsCertificate) => RejoinError::Unsupported,
         _ => RejoinError::Call(status),
     }
 }

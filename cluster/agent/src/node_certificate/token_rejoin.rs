@@ -169,7 +169,8 @@ impl Request {
         // 4. Trust the history's last link, because it arrived over the verified connection.
         let verified = (response.trust)
             .and_then(|signed| history::verify(&signed.links.first()?.into(), &signed));
-        accepted.verified = Some(verified.ok_or(RejoinError::TokenIgnored)?);
+        accepted.verified =
+            Some(verified.ok_or_else(|| RejoinError::Unproven(self.address.clone()))?);
         if response.outcome.is_some() {
             let chain = issued_chain(response.outcome)?;
             let csr = prepared.take().ok_or(RejoinError::NoBinding)?;

@@ -201,7 +201,7 @@ impl HostFacts {
             .chain(of_dockerd)
             .collect();
         if all.contains(&(PLUGIN_TYPE, PLUGIN_NO_OVERLAY)) {
-            // Docker's managers and older Waxseal managers check only for the driver.
+            // Docker's managers check only for the driver.
             all.remove(&("Network", "overlay"));
         }
         all.into_iter()

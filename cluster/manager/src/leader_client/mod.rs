@@ -438,11 +438,8 @@ impl LeaderClient {
         let mut control = (leader.channel.control()).max_decoding_message_size(REPORTS_LIMIT);
         let asking = control.node_reports(NodeReportsRequest { incarnation });
         let asking = time::timeout(LEADER_TIMEOUT, asking);
-        match leader.over.run_until_cancelled(asking).await?.ok()? {
-            Ok(response) => Some(response.into_inner().reports),
-            // An older leader doesn't collect reports.
-            Err(status) => (status.code() == Code::Unimplemented).then(Vec::new),
-        }
+        let response = leader.over.run_until_cancelled(asking).await?.ok()?.ok()?;
+        Some(response.into_inner().reports)
     }
 
     /// Sends a request for refreshes to the leader, which must be another manager.

@@ -91,7 +91,6 @@ fn encode_refusal(refusal: Refusal, text: String) -> Why {
     let object = |kind: &str, name| Object {
         kind: kind.to_owned(),
         name,
-        services: Vec::new(),
     };
     match refusal {
         Refusal::NotFound { kind, id } => Why::NotFound(object(kind, id)),
@@ -120,12 +119,6 @@ fn refusal(why: Why, hint: Option<String>) -> Refusal {
             kind: known(object.kind),
             name: object.name,
         },
-        Why::InUse(object) => Refusal::InUse {
-            kind: known(object.kind),
-            name: object.name,
-            services: object.services,
-        },
-        Why::OnlyLabels(()) => Refusal::OnlyLabels,
         Why::Stale(()) => Refusal::Stale,
         Why::Invalid(text) => Refusal::invalid(message(text)),
         Why::Precondition(text) => Refusal::precondition(message(text)),
@@ -197,18 +190,12 @@ mod tests {
     }
 
     #[test]
-    fn refusals_have_the_encoding_of_release_0_1_0() {
+    fn refusals_keep_their_encoding() {
         let sent = |bytes: &[u8]| {
             let refused = wire::Refusal::decode(bytes).unwrap();
             let received = from_wire(Some(Outcome::Refusal(refused)), Wiped::new(Vec::new()));
             refusal_of(received.unwrap_err())
         };
-        let in_use = sent(b"\x22\x10\x0a\x06config\x12\x01c\x1a\x03web");
-        assert_eq!(
-            in_use.to_string(),
-            "config 'c' is in use by the following service: web"
-        );
-        assert_eq!(sent(b"\x2a\x00"), Refusal::OnlyLabels);
         let missing = Refusal::NotFound {
             kind: "secret",
             id: "x".into(),

@@ -131,8 +131,6 @@ impl Replica {
                 self.me.learn_incarnation(joined.incarnation);
                 self.fetch_audit_log(core).await;
             }
-            // An older manager takes both steps in the next call.
-            Err(status) if status.code() == Code::Unimplemented => {}
             other => return other,
         }
         (cluster.record_vote_request)().map_err(|error| {

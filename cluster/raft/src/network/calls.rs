@@ -17,7 +17,6 @@ use waxseal_wire::{
 
 use crate::{
     codec::{self, SentAppend},
-    compat,
     group::{Group, Lane},
     timing::{CALL_TIMEOUT, FOLLOWER_LEASE, QUORUM_CHECK_TIMEOUT},
     types::{Append, Appended, RaftId, TypeConfig, command_bytes},
@@ -112,9 +111,6 @@ impl Target {
         match response.append {
             Some(append) => {
                 Ok(self.record(codec::appended_in(append, &SentAppend::from_request(&rpc))?))
-            }
-            None if response.follows => {
-                Ok(compat::complete_heartbeat(rpc.prev_log_id, self.append(rpc)).await)
             }
             None if theirs > rpc.vote => Ok(Err(AppendError::HigherVote(theirs))),
             None => Err(Status::unavailable(

@@ -20,7 +20,7 @@ use waxseal_wire::{
 };
 
 use crate::{
-    codec, compat,
+    codec,
     eligibility::{self, Ineligible},
     error::Failure,
     group::Condition,
@@ -144,9 +144,7 @@ impl RaftNode {
         &self,
         request: wire::VoteRequest,
     ) -> Result<wire::VoteResponse, Status> {
-        let mut rpc = codec::vote_request_in(request)?;
-        let is_transferring = self.pre_votes.is_transferring.load(Ordering::Relaxed);
-        compat::mark_transfer(&mut rpc, self.leading_vote().filter(|_| is_transferring));
+        let rpc = codec::vote_request_in(request)?;
         if let Err(reason) = eligibility::may_vote(self, rpc.vote.leader_id.term, rpc.last_log_id) {
             return Ok(self.rejection(reason));
         }
@@ -159,7 +157,7 @@ impl RaftNode {
     }
 
     /// Reports whether this manager would vote for a candidate in a new term. The candidate learns
-    /// the current term from the real vote. Version 0.3.0 can't learn it any other way.
+    /// the current term from the real vote.
     pub async fn receive_poll(
         &self,
         request: wire::VoteRequest,
@@ -205,7 +203,11 @@ impl RaftNode {
             .map_err(|reason| Status::failed_precondition(reason.to_string()))?;
         let is_accepted = match request.last.map(codec::log_id_in) {
             _ if request.ask => self.can_call_quorum().await,
-            None => compat::take_over(&self.openraft).await,
+            None => {
+                return Err(Status::invalid_argument(
+                    "the leader's last entry is missing",
+                ));
+            }
             last => {
                 let request = TransferLeaderRequest::new(vote, self.me.raft_id, last);
                 matches!(

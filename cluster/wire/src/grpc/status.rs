@@ -47,7 +47,6 @@ const FALLBACKS: &[(Reason, Code, &str)] = &[
     (Reason::UnknownNode, Code::NotFound, "this cluster has no record of node"),
     (Reason::CertificateRetired, Code::PermissionDenied, "run `docker swarm leave --force`"),
     (Reason::RoleChanged, Code::PermissionDenied, "renew the certificate"),
-    (Reason::RoleChanged, Code::PermissionDenied, "the node's record says worker"),
     (Reason::OldIncarnation, Code::FailedPrecondition, "is of the swarm as it was before"),
     (Reason::NeedsCertificate, Code::Unauthenticated, "needs a node certificate"),
     (Reason::TryAgain, Code::FailedPrecondition, "try again"),

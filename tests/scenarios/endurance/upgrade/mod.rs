@@ -1,4 +1,4 @@
-//! Tests a rolling upgrade from earlier releases, under load. It follows the upgrade steps in
+//! Tests a rolling upgrade from the previous release, under load. It follows the upgrade steps in
 //! `docs/how-to/install.md`, and needs the binary that `tests/install/releases` builds.
 
 mod rollouts;
@@ -11,11 +11,8 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
-use serde_json::{Value, json};
-use waxseal_cluster::{
-    ACCESS_LEVEL, FEATURE_LEVEL, IDENTITY_LEVEL, RELEASE_0_4_LEVEL, RELEASE_0_6_LEVEL, TRUST_LEVEL,
-    feature_level_plugin,
-};
+use serde_json::Value;
+use waxseal_cluster::{FEATURE_LEVEL, RELEASE_0_5_LEVEL, RELEASE_0_6_LEVEL, feature_level_plugin};
 use waxseal_tests::{
     Engine, EngineSwarm, GatedLayout, Scene, Waxseal, Workload, Writer, eventually, leader,
     node_id, scenario, settled,
@@ -42,37 +39,9 @@ const READER: &str = "while read -r key </run/secrets/key && test -n \"$key\"; d
 
 #[test]
 #[ignore = "needs root, Docker Engine, and tests/install/releases; run tests/run --long"]
-fn managers_of_62ec03a_are_upgraded_under_load() -> Result<()> {
-    upgrade("62ec03a", 9)
-}
-
-#[test]
-#[ignore = "needs root, Docker Engine, and tests/install/releases; run tests/run --long"]
-fn managers_of_4d508e7_are_upgraded_under_load() -> Result<()> {
-    upgrade("4d508e7", 13)
-}
-
-#[test]
-#[ignore = "needs root, Docker Engine, and tests/install/releases; run tests/run --long"]
-fn managers_of_b1ebaf7_are_upgraded_under_load() -> Result<()> {
-    upgrade("b1ebaf7", 16)
-}
-
-#[test]
-#[ignore = "needs root, Docker Engine, and tests/install/releases; run tests/run --long"]
-fn managers_of_47da60b9_are_upgraded_under_load() -> Result<()> {
-    upgrade("47da60b9", 17)
-}
-
-#[test]
-#[ignore = "needs root, Docker Engine, and tests/install/releases; run tests/run --long"]
 fn managers_of_6798e580_are_upgraded_under_load() -> Result<()> {
-    upgrade("6798e580", 18)
-}
-
-fn upgrade(release: &str, old_level: u32) -> Result<()> {
     scenario("upgrade", |scene| {
-        let mut cluster = Cluster::start(scene, release, old_level)?;
+        let mut cluster = Cluster::start(scene)?;
         let writer = Writer::start(cluster.managers(), "upgrade")?;
         // 1. One follower is upgraded, and an old manager leads.
         let first = (cluster.leader()? + 1) % MANAGERS;
@@ -98,7 +67,6 @@ fn upgrade(release: &str, old_level: u32) -> Result<()> {
         cluster.the_old_binary_stops(first)?;
         cluster.install(WORKER, Version::New)?;
         cluster.secrets_reach_the_tasks()?;
-        cluster.the_confined_service_follows_new_constraints()?;
         for index in 0..NODES {
             let node = cluster.node(index);
             ensure!(
@@ -134,20 +102,19 @@ struct Cluster<'a> {
     scene: &'a Scene,
     swarm: EngineSwarm,
     old_binary: PathBuf,
-    old_level: u32,
     versions: [Version; NODES],
     unlock_key: String,
     /// The PID of each task, by task ID. These must never change.
     tasks: BTreeMap<String, u64>,
-    /// The PID of each task of the confined service, if the old release supports confinement.
-    confined: Option<BTreeMap<String, u64>>,
+    /// The PID of each task of the confined service.
+    confined: BTreeMap<String, u64>,
     /// The current version of the tasks' secret.
     secret_version: u32,
 }
 
 impl<'a> Cluster<'a> {
-    fn start(scene: &'a Scene, release: &str, old_level: u32) -> Result<Cluster<'a>> {
-        let old_binary = scene.machine().release(release)?;
+    fn start(scene: &'a Scene) -> Result<Cluster<'a>> {
+        let old_binary = scene.machine().release("6798e580")?;
         for index in 0..NODES {
             symlink(&old_binary, program(scene, index))?;
         }
@@ -169,24 +136,19 @@ impl<'a> Cluster<'a> {
         docker.ok_line("network create --driver overlay front")?;
         let manager = &swarm.managers.nodes[0];
         let overlay = "--network front --endpoint-mode dnsrr bb:1";
-        let policy = policy(old_level);
-        create_reader(manager, "containers", &format!("{policy} {overlay}"))?;
-        create_reader(manager, "native", &format!("{policy} --network host host"))?;
+        create_reader(manager, "containers", overlay)?;
+        create_reader(manager, "native", "--network host host")?;
         let mut tasks = running(manager, "containers", NODES)?;
         tasks.extend(running(manager, "native", NODES)?);
-        let confined = (old_level >= ACCESS_LEVEL).then(|| {
-            let rules = "stack confine zone --constraint node.role==manager --max-memory 64m";
-            manager.cli.ok_line(rules)?;
-            docker.ok_line(&format!("service create {CONFINED}"))?;
-            running(manager, "zone_web", MANAGERS)
-        });
+        let rules = "stack confine zone --constraint node.role==manager --max-memory 64m";
+        manager.cli.ok_line(rules)?;
+        docker.ok_line(&format!("service create {CONFINED}"))?;
         Ok(Cluster {
             scene,
-            confined: confined.transpose()?,
+            confined: running(manager, "zone_web", MANAGERS)?,
             unlock_key: manager.unlock_key()?,
             swarm,
             old_binary,
-            old_level,
             versions: [Version::Old; NODES],
             tasks,
             secret_version: 1,
@@ -241,8 +203,7 @@ impl<'a> Cluster<'a> {
 
     /// Waits until all managers are reachable, and the node has reported its version.
     fn is_back(&self, index: usize) -> Result<()> {
-        // The old CLI doesn't show this.
-        if index != WORKER && self.versions[index] == Version::New {
+        if index != WORKER {
             eventually("the status shows all managers", SOON, || {
                 let status = self.node(index).cli.ok(&["status"])?;
                 ensure!(status.contains("3 reachable"), "{status}");
@@ -251,7 +212,7 @@ impl<'a> Cluster<'a> {
         }
         settled(&self.managers())?;
         let level = feature_level_plugin(match self.versions[index] {
-            Version::Old => self.old_level,
+            Version::Old => RELEASE_0_5_LEVEL,
             Version::New => FEATURE_LEVEL,
         });
         let path = format!("/nodes/{}", node_id(&self.node(index).engine)?);
@@ -280,19 +241,10 @@ impl<'a> Cluster<'a> {
     fn is_mixed(&mut self) -> Result<()> {
         for index in (0..MANAGERS).filter(|index| self.versions[*index] == Version::New) {
             let node = self.node(index);
-            if self.old_level < ACCESS_LEVEL {
-                features::wait_for_the_level(node, UNUSED, self.old_level)
-                    .context(format!("manager {index}"))?;
-                level_10_waits(node)?;
-            }
             let immediate = ["secret", "update", "--immediate", UNUSED, "-"];
             let said = node.cli.fails_with_input(&immediate, b"early")?;
             let level = format!("requires feature level {RELEASE_0_6_LEVEL}");
             ensure!(said.contains(&level), "{said}");
-            let is_early = self.old_level < TRUST_LEVEL && has_file(node, HISTORY);
-            ensure!(!is_early, "the history started too early");
-            let is_early = self.old_level < RELEASE_0_4_LEVEL && has_file(node, FLOOR);
-            ensure!(!is_early, "the floor was set too early");
             let name = format!("mixed{}-{index}", self.secret_version);
             create_reader(node, &name, "--network front --endpoint-mode dnsrr bb:1")?;
             running(node, &name, NODES)?;
@@ -323,34 +275,15 @@ impl<'a> Cluster<'a> {
         Ok(())
     }
 
-    /// The worker gets new tasks and follows a root rotation. It may be too old for identities.
+    /// The worker gets new tasks and follows a root rotation.
     fn the_old_worker_keeps_working(&mut self) -> Result<()> {
         let manager = self.node(0);
         manager.cli.ok_line("ca rotate")?;
-        let policy = policy(self.old_level);
-        let flags = format!("{policy} --secret generated --network host bb:1");
-        create_reader(manager, "later", &flags)?;
+        create_reader(manager, "later", "--secret generated --network host bb:1")?;
         for pid in running(manager, "later", NODES)?.into_values() {
             let generated = fs::read(format!("/proc/{pid}/root/run/secrets/generated"))?;
             ensure!(generated.len() == 32, "{} bytes", generated.len());
         }
-        if self.old_level >= IDENTITY_LEVEL {
-            return self.secrets_reach_the_tasks();
-        }
-        let flags =
-            "--label waxseal.identity=true --constraint node.role==worker --network host host";
-        create_reader(manager, "waiting", flags)?;
-        eventually("the task explains why it's pending", SOON, || {
-            let list = "service ps --no-trunc --format {{.CurrentState}}{{.Error}} waiting";
-            let row = manager.docker.ok_line(list)?;
-            ensure!(
-                row.starts_with("Pending") && row.contains("identit"),
-                "{row}"
-            );
-            Ok(())
-        })?;
-        // Otherwise, `secret update` would wait for that task to start.
-        manager.docker.ok_line("service rm waiting")?;
         self.secrets_reach_the_tasks()
     }
 
@@ -366,50 +299,13 @@ impl<'a> Cluster<'a> {
         self.install(index, Version::New)
     }
 
-    /// Releases before level 14 stored settings from the stack's rules as if the service had
-    /// requested them. Previews list those settings until the next deploy. After that, rule changes
-    /// apply to the service.
-    fn the_confined_service_follows_new_constraints(&self) -> Result<()> {
-        if self.confined.is_none() || self.old_level >= TRUST_LEVEL {
-            return Ok(());
-        }
-        let manager = self.node(0);
-        let remove = "stack confine zone --remove --constraint node.role==manager";
-        let preview = || manager.cli.ok_line(&format!("{remove} --dry-run"));
-        let named = "may have added them: constraint node.role==manager";
-        let before = preview()?;
-        ensure!(before.contains(named), "{before}");
-        // This is the request that `docker stack deploy` sends for an unchanged file.
-        let service = manager.engine.get("/services/zone_web")?;
-        let mut spec = service["Spec"].clone();
-        spec["Labels"] = json!({});
-        spec["TaskTemplate"]["Placement"]["Constraints"].take();
-        let index = &service["Version"]["Index"];
-        let path = format!("/services/zone_web/update?version={index}");
-        let response = manager.engine.call("POST", &path, Some(&spec))?;
-        ensure!(response.status == 200, "{}", response.message()?);
-        let after = preview()?;
-        ensure!(!after.contains(named), "{after}");
-        self.tasks_are_unchanged()?;
-        manager.cli.ok_line(remove)?;
-        let add = "stack confine zone --constraint node.role==worker";
-        manager.cli.ok_line(add)?;
-        let worker = node_id(&self.node(WORKER).engine)?;
-        eventually("the service runs only on the worker", SOON, || {
-            let mut tasks = list(manager, "tasks")?;
-            tasks.retain(|task| task["ServiceID"] == service["ID"]);
-            tasks.retain(|task| task["Status"]["State"] == "running");
-            let has_moved = tasks.len() == 1 && tasks[0]["NodeID"] == *worker;
-            ensure!(has_moved, "{tasks:?}");
-            Ok(())
-        })
-    }
-
     fn tasks_are_unchanged(&self) -> Result<()> {
-        if let Some(before) = &self.confined {
-            let now = running(self.node(0), "zone_web", MANAGERS)?;
-            ensure!(now == *before, "{before:?} became {now:?}");
-        }
+        let confined = running(self.node(0), "zone_web", MANAGERS)?;
+        ensure!(
+            confined == self.confined,
+            "{:?} became {confined:?}",
+            self.confined
+        );
         let mut tasks = running(self.node(0), "containers", NODES)?;
         tasks.extend(running(self.node(0), "native", NODES)?);
         ensure!(tasks == self.tasks, "{:?} became {tasks:?}", self.tasks);
@@ -432,16 +328,6 @@ fn program(scene: &Scene, index: usize) -> PathBuf {
     scene.dir().join(format!("waxseal-{index}"))
 }
 
-/// Returns the flags that keep an update from replacing a reader on an old worker. Workers before
-/// 0.4.0 don't report reads.
-fn policy(old_level: u32) -> &'static str {
-    if old_level < RELEASE_0_4_LEVEL {
-        "--label waxseal.secrets=inplace"
-    } else {
-        ""
-    }
-}
-
 fn has_file(node: &Waxseal, name: &str) -> bool {
     let directory = node.data_root().join("swarm/certificates");
     directory.join(name).exists()
@@ -449,28 +335,6 @@ fn has_file(node: &Waxseal, name: &str) -> bool {
 
 fn secret_data(version: u32) -> String {
     format!("version {version}\n")
-}
-
-/// Level 10 improves existing commands, so they either do less or explain what they wait for.
-fn level_10_waits(node: &Waxseal) -> Result<()> {
-    let backup = node.dir().join("backup").display().to_string();
-    node.cli.ok(&["backup", "create", &backup])?;
-    fs::remove_file(backup)?;
-    let rotation = eventually("the keys rotate", SOON, || {
-        let output = node.cli.run(&["network", "rotate-keys"])?;
-        ensure!(output.code == 0, "{}", output.err());
-        Ok(output.err())
-    })?;
-    ensure!(rotation.contains("older version"), "{rotation}");
-    // This is the request that `docker stack deploy` sends for a changed file.
-    let path = format!("/secrets/{UNUSED}");
-    let secret = node.engine.get(&path)?;
-    let mut spec = secret["Spec"].clone();
-    spec["Data"] = "Y2hhbmdlZA==".into();
-    let update = format!("{path}/update?version={}", secret["Version"]["Index"]);
-    let said = node.engine.call("POST", &update, Some(&spec))?.message()?;
-    ensure!(said.contains("feature level 10"), "{said}");
-    Ok(())
 }
 
 /// Creates a global service that keeps reading the secret. `flags` end with the image.

@@ -3,7 +3,7 @@
 use std::{fs, os::unix::fs::symlink, time::Duration};
 
 use anyhow::{Result, ensure};
-use waxseal_tests::{eventually, scenario};
+use waxseal_tests::{Waxseal, eventually, scenario};
 
 use super::{
     SOON, advertises,
@@ -35,9 +35,10 @@ fn engines_of_47da60b9_keep_their_addresses_until_the_operator_changes_them() ->
 
         fs::remove_file(&program)?;
         symlink(&scene.machine().waxseal, &program)?;
-        for node in &mut cluster.swarm.managers.nodes {
-            node.restart()?;
-        }
+        // These releases can't run in one cluster, so all managers stop first.
+        let managers = &mut cluster.swarm.managers.nodes;
+        managers.iter_mut().try_for_each(Waxseal::stop)?;
+        managers.iter_mut().try_for_each(Waxseal::up)?;
         cluster.swarm.managers.nodes[0].finds_within("overlay_ports_closed", TWO_CHECKS)?;
         ensure!(cluster.pids()? == before, "a container restarted");
         engines_are_private(&cluster)?;

@@ -11,7 +11,7 @@ use waxseal_cluster::{
 
 use crate::{daemon::Daemon, member::unlock::stores::catch_up};
 
-/// Long enough to commit a few log entries, and for older managers, which poll every 10 s.
+/// Long enough for every manager to commit a few log entries.
 const TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// How long an unlocked manager looks for a quorum. After an outage, the others may still be

@@ -3,7 +3,7 @@
 use tonic::{Request, Status};
 use waxseal_ca::{NodeIdentity, Role};
 use waxseal_cluster::trust::{
-    admission::{self, Admission, Rejection},
+    admission::{self},
     history,
 };
 use waxseal_raft::RaftId;
@@ -21,9 +21,6 @@ use crate::{
 /// Prefix of the error sent to a manager from an earlier incarnation. The text hasn't changed since
 /// the first release.
 const OLD_INCARNATION_PREFIX: &str = "this manager is of the swarm as it was before";
-
-/// Error message sent to a demoted manager.
-const WORKER_REFUSAL: &str = "the certificate says manager, the node's record says worker";
 
 /// The kind of call, which determines how callers outside the membership are treated.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -113,13 +110,7 @@ impl RaftService {
                 && may_have_missed_certificate(state, &leader, identity);
             trust.admit(state, identity, admission::Call::Raft, may_be_missed)
         });
-        match decided {
-            // Managers that run earlier releases recognize this text as a demotion.
-            Admission::Reject(Rejection::RoleChanged) => {
-                Err(Reason::RoleChanged.attach(denied(WORKER_REFUSAL)))
-            }
-            decided => to_result(decided, identity),
-        }
+        to_result(decided, identity)
     }
 
     fn check_membership(&self, from: RaftId, node_id: &str, call: Call) -> Result<(), Status> {
