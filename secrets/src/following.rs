@@ -156,11 +156,6 @@ pub fn parse_duration(mut text: &str) -> Option<Duration> {
     }
 }
 
-/// Returns true for a duration with several units, which earlier releases can't parse.
-pub fn is_compound_duration(text: &str) -> bool {
-    first_term(text).is_some_and(|(_, rest)| parse_duration(rest).is_some())
-}
-
 /// Parses one number and its unit, and returns the remaining text.
 fn first_term(text: &str) -> Option<(Duration, &str)> {
     let (number, rest) = text.split_at(text.find(|c: char| !c.is_ascii_digit())?);
@@ -203,18 +198,16 @@ mod tests {
 
     #[test]
     fn a_duration_is_the_sum_of_its_terms() {
-        for (text, millis, is_compound) in [
-            ("90s", 90_000, false),
-            ("1m30s", 90_000, true),
-            ("1h0m0s", 3_600_000, true),
-            ("1s500ms", 1500, true),
+        for (text, millis) in [
+            ("90s", 90_000),
+            ("1m30s", 90_000),
+            ("1h0m0s", 3_600_000),
+            ("1s500ms", 1500),
         ] {
             assert_eq!(parse_duration(text), Some(Duration::from_millis(millis)));
-            assert_eq!(is_compound_duration(text), is_compound, "{text}");
         }
         for text in ["", "1m30", "1m 30s", "1ms m", "m1s", "1.5h", "-1s", "1µ1s"] {
             assert_eq!(parse_duration(text), None, "{text}");
-            assert!(!is_compound_duration(text), "{text}");
         }
     }
 

@@ -48,9 +48,7 @@ pub mod variables;
 mod versions;
 
 pub use assignment::{AssignmentSet, TaskNeeds};
-pub use following::{
-    FollowingError, Mode, OnFailure, RolloutPolicy, is_compound_duration, parse_duration,
-};
+pub use following::{FollowingError, Mode, OnFailure, RolloutPolicy, parse_duration};
 pub use object::{
     Kind, MAX_CONFIG_BYTES, MAX_LABELS_BYTES, MAX_NAME_BYTES, MAX_SECRET_BYTES, ObjectError,
     check_driver, check_labels, check_name, check_payload, check_update,

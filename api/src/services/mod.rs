@@ -198,7 +198,6 @@ async fn create(
             networks::resolve(state, &scope, &mut spec)?;
             validate_service_spec(&spec)?;
             check_version_labels(&spec)?;
-            state.check_duration_labels(&spec)?;
             state.check_service_networks(&spec)?;
             state.check_identity_labels(&spec, None)?;
             state.check_variable_labels(&scope, &spec, None)?;
@@ -424,7 +423,6 @@ fn plan_update(
             networks::resolve(state, scope, &mut spec)?;
             validate_service_spec(&spec)?;
             check_version_labels(&spec)?;
-            state.check_duration_labels(&spec)?;
             state.check_service_networks(&spec)?;
             state.check_identity_labels(&spec, service.spec.as_ref())?;
             state.check_variable_labels(scope, &spec, service.spec.as_ref())?;

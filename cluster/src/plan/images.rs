@@ -19,8 +19,7 @@ use crate::{
         nodes::{PLUGIN_TYPE, PLUGIN_VERSIONS, has_plugin},
         tasks::is_host_image,
     },
-    observed_state, reported_feature_level, service_name,
-    state::feature_level::SAFE_SECRETS_LEVEL,
+    observed_state, service_name,
     versions::{objects_of, stack_of},
 };
 
@@ -173,10 +172,8 @@ fn depends_on_image(container: &ContainerSpec) -> bool {
 pub(super) fn has_unreported_check(state: &State, task: &Task) -> bool {
     observed_state(task) >= TaskState::Assigned
         && container_of(task).is_some_and(depends_on_image)
-        && state.node(&task.node_id).is_some_and(|node| {
-            !has_plugin(node, PLUGIN_TYPE, PLUGIN_VERSIONS)
-                || reported_feature_level(node) < Some(SAFE_SECRETS_LEVEL)
-        })
+        && (state.node(&task.node_id))
+            .is_some_and(|node| !has_plugin(node, PLUGIN_TYPE, PLUGIN_VERSIONS))
 }
 
 /// Plans the lookups for a service's tasks. `is_urgent` selects the tasks that a rollout waits for.

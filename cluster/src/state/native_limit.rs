@@ -1,19 +1,12 @@
 //! Combines the cluster's limit on native tasks with each node's own setting.
 
-use super::{
-    State,
-    feature_level::{RELEASE_0_4_LEVEL, reported_feature_level},
-};
+use super::State;
 use crate::objects::{NativePolicy, Node};
 
 impl NativePolicy {
     /// Returns the policy that applies to a node under the cluster's limit.
     pub(crate) fn for_node(node: &Node, limit: NativePolicy) -> NativePolicy {
-        let own = Self::reported_by(node);
-        let policy = own.limited_to(limit);
-        // Only the node can tell whether a name is root, and an older node ignores the limit.
-        let is_enforced = policy == own || reported_feature_level(node) >= Some(RELEASE_0_4_LEVEL);
-        if is_enforced { policy } else { Self::Off }
+        Self::reported_by(node).limited_to(limit)
     }
 }
 

@@ -11,9 +11,8 @@ use waxseal_ca::{Checkpoint, PublicKeyDigest, TrustFloor};
 
 use super::history::{self, VerifiedTrust, is_manager};
 use crate::{
-    Change, RELEASE_0_4_LEVEL, State, awaits_own_engine,
+    Change, RELEASE_0_4_LEVEL, State, awaits_own_engine, is_waxseal_node,
     objects::{Cluster, Node, NodeRole, TrustLink},
-    reported_feature_level,
 };
 
 /// Maximum number of compromised CA keys that a node remembers. A cluster records fewer.
@@ -57,7 +56,7 @@ pub fn unreleased_workers(state: &State) -> impl Iterator<Item = &Node> {
     state.nodes().map(|node| &**node).filter(move |node| {
         history.is_some_and(|history| !history.is_released || node.released_at != history.floor)
             && node.role() == NodeRole::Worker
-            && reported_feature_level(node) >= Some(RELEASE_0_4_LEVEL)
+            && is_waxseal_node(node)
     })
 }
 

@@ -1,7 +1,6 @@
 //! Validation of user-supplied specs. Messages match Docker Engine's where it has the same rule.
 
 mod cluster;
-mod durations;
 mod network;
 mod service;
 

@@ -18,7 +18,7 @@ use waxseal_cluster::{
     identity::{Reports, Signer, uses_identity},
     objects::{Annotations, HeldIdentity, IdentityAuthority, Task},
 };
-use waxseal_secrets::{RolloutPolicy, is_compound_duration};
+use waxseal_secrets::RolloutPolicy;
 use waxseal_wire::waxseal::IdentityView;
 
 use self::issued::Issued;
@@ -125,8 +125,7 @@ fn view_of(authority: &IdentityAuthority) -> Result<IdentityView, Refusal> {
     })
 }
 
-/// Returns the reload signal of each service that has a task with an outdated signal label, or
-/// with a compound duration in its labels, which hides the signal from an older worker.
+/// Returns the reload signal of each service that has a task with an outdated signal label.
 fn changed_signals(state: &State) -> BTreeMap<String, String> {
     fn signal(annotations: Option<&Annotations>) -> Option<&'static str> {
         let labels = annotations?.labels.iter();
@@ -136,9 +135,7 @@ fn changed_signals(state: &State) -> BTreeMap<String, String> {
     let changed = state.identity_tasks().filter_map(|task| {
         let spec = state.service(&task.service_id)?.spec.as_ref()?;
         let current = signal(spec.annotations.as_ref());
-        let mut values = task.service_annotations().labels.values();
-        let is_hidden = current.is_some() && values.any(|value| is_compound_duration(value));
-        (is_hidden || current != signal(task.service_annotations.as_ref())).then(|| {
+        (current != signal(task.service_annotations.as_ref())).then(|| {
             (
                 task.service_id.clone(),
                 current.unwrap_or_default().to_owned(),
