@@ -20,9 +20,6 @@ use crate::types::NativeConfig;
 /// A shim's first argument. The second is its task ID, and the third is the daemon's data root.
 pub(crate) const SHIM: &str = "shim";
 
-/// Suffix that the kernel adds to the path of a deleted directory.
-const DELETED: &[u8] = b" (deleted)";
-
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Shim {
     pub(crate) pid: u32,
@@ -93,16 +90,8 @@ fn belongs_to_this_daemon(candidate: &Candidate, config: &NativeConfig) -> bool 
             .unwrap_or_else(|| {
                 std::path::absolute(&config.data_root).is_ok_and(|own| own == *root)
             }),
-        None => {
-            let log = records::log_root(config).join(&candidate.task_id);
-            let Some(state) = working_directory(pid) else {
-                return log.exists();
-            };
-            // `<exec-root>/tasks/ID`
-            let exec_root = state.ancestors().nth(2);
-            exec_root.and_then(|root| is_same_directory(pid, root, &config.exec_root)) == Some(true)
-                || has_open(pid, &log.join(crate::logs::CURRENT))
-        }
+        // If such a task were treated as exited, it would run twice.
+        None => records::log_root(config).join(&candidate.task_id).exists(),
     }
 }
 
@@ -118,25 +107,6 @@ fn is_same_directory(pid: u32, path: &Path, own: &Path) -> Option<bool> {
     };
     let own = fs::metadata(own).ok()?;
     Some((theirs.dev(), theirs.ino()) == (own.dev(), own.ino()))
-}
-
-fn working_directory(pid: u32) -> Option<PathBuf> {
-    let link = fs::read_link(format!("/proc/{pid}/cwd")).ok()?;
-    let bytes = link.as_os_str().as_bytes();
-    let path = bytes.trim_suffix(DELETED);
-    Some(PathBuf::from(OsStr::from_bytes(path)))
-}
-
-fn has_open(pid: u32, file: &Path) -> bool {
-    let Ok(file) = fs::metadata(file) else {
-        return false;
-    };
-    let open = fs::read_dir(format!("/proc/{pid}/fd"))
-        .into_iter()
-        .flatten();
-    open.flatten()
-        .filter_map(|entry| fs::metadata(entry.path()).ok())
-        .any(|open| (open.dev(), open.ino()) == (file.dev(), file.ino()))
 }
 
 impl Shim {
