@@ -11,7 +11,7 @@ use waxseal_secrets::{
 };
 
 use crate::{
-    PayloadId, Refusal, State, VARIABLES_LEVEL,
+    PayloadId, Refusal, State,
     access::Scope,
     held_version,
     objects::{
@@ -110,7 +110,7 @@ impl State {
     /// Checks a service's variables. `old` is the spec that it replaces.
     ///
     /// # Errors
-    /// Returns [`Refusal::Invalid`], or [`Refusal::Precondition`] if a manager is too old.
+    /// Returns [`Refusal::Invalid`] for the first problem found.
     pub fn check_variable_labels(
         &self,
         scope: &Scope,
@@ -130,7 +130,6 @@ impl State {
         if new.is_empty() {
             return Ok(());
         }
-        self.require_level(VARIABLES_LEVEL, "setting a variable from a secret")?;
         let before = old.and_then(|old| resolve(&before, container_of(old)?).ok());
         for variable in resolve(&new, container).map_err(Refusal::invalid)? {
             // A secret's bad version doesn't block other changes, such as scaling the service.

@@ -12,10 +12,7 @@ use tokio::{
     sync::Notify,
     time::{Instant, sleep, sleep_until, timeout},
 };
-use waxseal_cluster::{
-    ACCESS_LEVEL,
-    objects::{AccessNote, Actor, NoteAccess, actor::Who, command::Op},
-};
+use waxseal_cluster::objects::{AccessNote, Actor, NoteAccess, actor::Who, command::Op};
 
 use super::limits::{Bucket, client_key};
 use crate::{
@@ -229,11 +226,6 @@ pub(super) async fn commit(api: &Api, note: AccessNote) -> Result<(), ApiError> 
 
 /// Commits notes, or logs them if this node has no audit log that accepts them.
 async fn send(api: &Api, mut notes: Vec<AccessNote>) -> Result<(), ClusterError> {
-    let cluster = api.store.local_cluster_object();
-    if cluster.is_some_and(|cluster| cluster.feature_level < ACCESS_LEVEL) {
-        notes.iter().for_each(log_locally);
-        return Ok(());
-    }
     let now = waxseal_cluster::timestamp(api.node.now());
     for note in &mut notes {
         note.time.get_or_insert(now);

@@ -3,8 +3,7 @@
 
 use waxseal_api_types::{WarningCode as Code, findings::Finding};
 use waxseal_cluster::{
-    RELEASE_0_4_LEVEL, State, abridged, counted, escape_for_display, is_final, is_waxseal_node,
-    network_name,
+    State, abridged, counted, escape_for_display, is_final, is_waxseal_node, network_name,
     objects::{NativePolicy, Network, Node, Service, Task},
     plan::{
         PLUGIN_ROOTLESS, breaks_native_policy, has_limitation, is_attachment, is_wanted,
@@ -38,11 +37,7 @@ pub(super) fn check(inputs: &Inputs, state: &State, findings: &mut Vec<Finding>)
         let found = [
             allows_root(state, node).then(|| {
                 let text = format!("any service can run a program as root on the host of {name}");
-                let mut found = finding(Code::RootNativeTasks, text);
-                if state.require_level(RELEASE_0_4_LEVEL, "").is_err() {
-                    found.fix.insert_str(0, "upgrade all managers, and then ");
-                }
-                found
+                finding(Code::RootNativeTasks, text)
             }),
             forbidden_task(state, node),
             lacks_metrics

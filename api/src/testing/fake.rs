@@ -11,8 +11,8 @@ use waxseal_async_impl::async_impl;
 use waxseal_autolock::UnlockKey;
 use waxseal_ca::{JoinToken, RootAuthority, authority::rotation::UnsignedRoot};
 use waxseal_cluster::{
-    Applied, ChangeRecord, FEATURE_LEVEL, NETWORKS_LEVEL, NewCluster, PlainCipher, SignerProbe,
-    State, feature_level_plugin, new_cluster, new_id,
+    Applied, ChangeRecord, FEATURE_LEVEL, NewCluster, PlainCipher, SignerProbe, State,
+    feature_level_plugin, new_cluster, new_id,
     objects::{
         self, Actor, Bootstrap, Command, CreateNode, StartNetworks, UpdateCluster, actor::Who,
         command::Op,
@@ -280,9 +280,8 @@ impl FakeCluster {
             }),
             ingress: Some(new_ingress(self.next_id())),
         };
-        let started = self.apply(component(), Op::StartNetworks(op));
+        self.apply(component(), Op::StartNetworks(op)).unwrap();
         let mut inner = self.lock();
-        assert_eq!(started.is_ok(), inner.level >= NETWORKS_LEVEL);
         // Hide this command, because tests check the times and actors of their own commands.
         inner.ticks -= 1;
         inner.actors.pop();

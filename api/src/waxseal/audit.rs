@@ -12,7 +12,7 @@ use waxseal_api_types::{
     check_vocabulary,
 };
 use waxseal_cluster::{
-    ACCESS_LEVEL, State as ClusterState,
+    State as ClusterState,
     audit::{Excerpt, ExportLine, Filter, Log, Stored, Tree, start_command},
     hostname, node_name,
     objects::command::Op,
@@ -117,7 +117,6 @@ async fn rotate(State(api): State<ApiState>, Caller(actor): Caller) -> Result<Re
 /// Returns the log as of now, including every acknowledged change.
 async fn current_log(api: &ApiState) -> Result<Log, ApiError> {
     api.read(|state: &ClusterState| {
-        state.require_level(ACCESS_LEVEL, "the audit log")?;
         let log = state.signing_audit_log().cloned();
         log.ok_or_else(|| ApiError::unavailable("the audit log is starting").hint("try again"))
     })

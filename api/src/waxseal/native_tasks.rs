@@ -3,10 +3,7 @@
 use axum::{extract::State, response::Response};
 use http::StatusCode;
 use waxseal_api_types::managers::NativeTasks;
-use waxseal_cluster::{
-    RELEASE_0_4_LEVEL,
-    objects::{NativePolicy, SetNativeLimit, command::Op},
-};
+use waxseal_cluster::objects::{NativePolicy, SetNativeLimit, command::Op};
 
 use crate::http::{
     error::{ApiError, Problem},
@@ -48,10 +45,6 @@ async fn update(
         ApiError::bad_request(format!("unknown limit {limit:?}"))
             .hint("specify off, nonroot, or any")
     })?;
-    // An older leader wouldn't know this command.
-    let what = "a cluster-wide limit on native tasks";
-    let checked = api.read(|state| state.require_level(RELEASE_0_4_LEVEL, what));
-    checked.await?.map_err(ApiError::from)?;
     let limit = policy.into();
     let op = Op::SetNativeLimit(SetNativeLimit { limit });
     api.propose(actor, op).await?;

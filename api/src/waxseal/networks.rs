@@ -69,9 +69,6 @@ async fn set_mtu(
     let mtu = mtu.ok_or_else(|| {
         ApiError::bad_request("the mtu field is required").hint("specify a number")
     })?;
-    api.read(|state| state.check_networks_supported())
-        .await?
-        .map_err(ApiError::from)?;
     api.propose(actor, Op::SetNetworkMtu(SetNetworkMtu { mtu }))
         .await?;
     Ok(respond::empty(StatusCode::OK))
@@ -91,15 +88,13 @@ async fn progress(State(api): State<ApiState>) -> Result<Response, Problem> {
     Ok(respond::ok(&progress.await?)?)
 }
 
-/// Rotates the keys once or, with `all`, retires every key in use. If the cluster's feature level
-/// doesn't support `all`, it rotates once and reports that in the response.
+/// Rotates the keys once or, with `all`, retires every key in use.
 async fn rotate(
     State(api): State<ApiState>,
     Caller(actor): Caller,
     params: Params,
 ) -> Result<Response, Problem> {
-    let all =
-        params.lenient_bool("all") && api.read(|state| state.can_retire_network_keys()).await?;
+    let all = params.lenient_bool("all");
     let op = if all {
         Op::RetireNetworkKeys(RetireNetworkKeys {})
     } else {
@@ -130,7 +125,7 @@ async fn single_rotation(api: &ApiState) -> Result<Op, Problem> {
         }
         key_rotation(state, keys).ok_or_else(|| {
             Refusal::precondition("the cluster has no network keys yet")
-                .hint("upgrade waxseal on all managers")
+                .hint("try again in a moment")
         })
     };
     Ok(api.read(plan).await?.map_err(ApiError::from)?)

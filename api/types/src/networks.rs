@@ -31,6 +31,5 @@ pub struct NetworkKeyProgress {
 pub struct NetworkKeyRotation {
     pub rotated_at: DateTime,
     /// True if the leader keeps rotating until all keys are replaced.
-    /// Absent in responses from older daemons, which rotate once.
     pub all: bool,
 }

@@ -13,7 +13,7 @@ use crate::{
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Returns once the recovery is recorded, which needs a leader, disk space, and a feature level.
+/// Returns once the recovery is recorded, which needs a leader and disk space.
 /// Until then, the vote file keeps the cause, so that the next process continues after a restart.
 pub(crate) async fn record(core: Arc<Core>, log: Log, cause: Cause) {
     tracing::warn!(
@@ -25,10 +25,7 @@ pub(crate) async fn record(core: Arc<Core>, log: Log, cause: Cause) {
         let op = Op::SetRecovery(SetRecovery {
             cause: Some(cause.into()),
         });
-        let (level, what) = op.required_level().unwrap_or_default();
-        if core.read(|state| state.require_level(level, what).is_ok())
-            && core.propose(component("recovery"), op).await.is_ok()
-        {
+        if core.propose(component("recovery"), op).await.is_ok() {
             // After a failure, the leader tries again.
             let _ = audit::start_if_due(&core).await;
             // After a failure, the next process records the recovery again.

@@ -195,11 +195,6 @@ impl State {
         Ok(self.set_cluster(cluster).into())
     }
 
-    /// Returns true if all managers support `RetireNetworkKeys`.
-    pub fn can_retire_network_keys(&self) -> bool {
-        self.feature_level() >= RETIRED_KEYS_LEVEL
-    }
-
     pub(super) fn retire_network_keys(&mut self) -> Result<Effect, Refusal> {
         self.require_level(RETIRED_KEYS_LEVEL, "retiring network keys")?;
         let mut cluster = Cluster::clone(self.cluster.as_deref().ok_or(Refusal::Stale)?);

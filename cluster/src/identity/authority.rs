@@ -13,7 +13,7 @@ use waxseal_ca::service::{
 
 use super::{labels::LIFETIME_SECS, names::dns_name};
 use crate::{
-    IDENTITY_LEVEL, Refusal, State, chain_text,
+    Refusal, State, chain_text,
     objects::{
         Cluster, IdentityAuthority, IdentityRoot, JwtSigningKey, SetIdentityAuthority, command::Op,
     },
@@ -52,12 +52,11 @@ impl State {
     /// Returns a copy of the authority. If there is none yet, generates one with version 0.
     ///
     /// # Errors
-    /// Returns [`Refusal::Precondition`] if a manager is too old or keys can't be generated.
+    /// Returns [`Refusal::Precondition`] if keys can't be generated.
     pub fn identity_authority_or_new(
         &self,
         now: OffsetDateTime,
     ) -> Result<IdentityAuthority, Refusal> {
-        self.require_level(IDENTITY_LEVEL, "a service identity")?;
         let mut authority = self.identity_settings();
         if authority.version == 0 {
             authority.root = Some(stored_root(&authority.generate_root(now)?, false));

@@ -9,7 +9,7 @@ use super::{
     names::{MAX_NAMES, NameRules, dns_name, is_reserved},
 };
 use crate::{
-    IDENTITY_LEVEL, Refusal, State,
+    Refusal, State,
     objects::{
         ContainerSpec, FileOwner, IdentitySettings, Mount, ServiceSpec, config_reference::Target,
     },
@@ -31,7 +31,7 @@ impl State {
     /// Checks a service's identity labels. `old` is the spec that it replaces.
     ///
     /// # Errors
-    /// Returns [`Refusal::Invalid`], or [`Refusal::Precondition`] if a manager is too old.
+    /// Returns [`Refusal::Invalid`] for the first problem found.
     pub fn check_identity_labels(
         &self,
         spec: &ServiceSpec,
@@ -47,7 +47,6 @@ impl State {
         let Some(settings) = parse(spec).map_err(Refusal::invalid)? else {
             return Ok(());
         };
-        self.require_level(IDENTITY_LEVEL, "a service identity")?;
         check_targets(container)?;
         // A suffix that was removed doesn't block updates. Its names are left out with a warning.
         let known = old.and_then(settings_of).unwrap_or_default().dns_names;

@@ -166,15 +166,6 @@ fn mistakes_in_labels_are_rejected() {
 }
 
 #[test]
-fn an_older_manager_keeps_identities_off() {
-    let mut state = bootstrapped();
-    Arc::make_mut(state.cluster.as_mut().unwrap()).feature_level = 11;
-    let refusal = state.check_identity_labels(&spec("web", &[]), None);
-    assert!(refusal.unwrap_err().to_string().contains("level 12"));
-    assert!(state.identity_authority_or_new(NOW).is_err());
-}
-
-#[test]
 fn the_owner_defaults_to_a_numeric_user() {
     for (user, labels, owner) in [
         ("", &[][..], None),

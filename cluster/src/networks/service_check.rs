@@ -8,32 +8,12 @@ use crate::{
         port_config::PublishMode,
         tasks::is_host_image,
     },
-    state::{
-        State,
-        feature_level::{NETWORKS_LEVEL, NETWORKS_LOCATION_LEVEL},
-    },
+    state::State,
 };
 
 impl State {
-    /// Checks that all managers support overlay networks.
-    ///
-    /// # Errors
-    /// Returns [`Refusal::Precondition`], which names the managers that don't.
-    pub fn check_networks_supported(&self) -> Result<(), Refusal> {
-        self.require_level(NETWORKS_LEVEL, "an overlay network")
-    }
-
-    /// Returns true if all managers preserve [`ServiceSpec::networks_beside_task`].
-    pub fn keeps_networks_beside_task(&self) -> bool {
-        self.require_level(
-            NETWORKS_LOCATION_LEVEL,
-            "specifying networks next to the task template",
-        )
-        .is_ok()
-    }
-
-    /// Checks that a service can use its networks and publish its ports. At [`NETWORKS_LEVEL`] and
-    /// higher, the managers check this again when the command is applied.
+    /// Checks that a service can use its networks and publish its ports. The managers check this
+    /// again when the command is applied.
     ///
     /// # Errors
     /// Returns a [`Refusal`] with a message for the user.
@@ -42,13 +22,6 @@ impl State {
         let is_meshed = |port: &PortConfig| port.publish_mode() == PublishMode::Ingress;
         let meshed = ports.iter().find(|port| is_meshed(port));
         let is_native = is_host_image(&spec.task().container().image);
-        if meshed.is_some()
-            || networks
-                .iter()
-                .any(|of| !PREDEFINED.contains(&of.target.as_str()))
-        {
-            self.require_level(NETWORKS_LEVEL, "a cluster network or ingress port")?;
-        }
         for (index, asked) in networks.iter().enumerate() {
             let target = asked.target.as_str();
             if networks[..index].iter().any(|other| other.target == target) {

@@ -9,7 +9,7 @@ use super::{
     times::{clamped_duration, opt_date_time},
 };
 use crate::{
-    IDENTITY_LEVEL, Refusal, VARIABLES_LEVEL, identity,
+    Refusal, identity,
     objects::{
         Annotations, Cluster, Driver, Endpoint, IpamOptions, Network, NetworkAttachment,
         NetworkSpec, Node, NodeState, Service, Task, TaskSpec, TaskState, TaskStatus,
@@ -140,12 +140,8 @@ pub fn build_task(
         log_driver,
         spec_version: service.spec_version,
         job_iteration,
-        identity: cluster
-            .filter(|cluster| cluster.feature_level >= IDENTITY_LEVEL)
-            .and_then(|_| identity::settings_of(service_spec)),
-        variables: cluster
-            .filter(|cluster| cluster.feature_level >= VARIABLES_LEVEL)
-            .map_or_else(BTreeMap::new, |_| variables::requested(service_spec)),
+        identity: identity::settings_of(service_spec),
+        variables: variables::requested(service_spec),
         ..Task::default()
     })
 }

@@ -8,7 +8,7 @@ use super::{
     testing::{World, container, engine, native_node, replicated_job},
 };
 use crate::{
-    PayloadId, VARIABLES_LEVEL,
+    FEATURE_LEVEL, PayloadId,
     access::Scope,
     objects::{command::Op, nodes::*, version_change::Change, *},
     testing::{create_config, create_secret, service_spec},
@@ -19,7 +19,7 @@ const LABEL: &str = "waxseal.env.PASSWORD";
 
 fn capable_node(id: &str) -> Node {
     let mut node = native_node(id);
-    let level = crate::feature_level_plugin(VARIABLES_LEVEL);
+    let level = crate::feature_level_plugin(FEATURE_LEVEL);
     let plugins = [PLUGIN_VARIABLES, PLUGIN_VERSIONS, &level].map(|name| PluginDescription {
         r#type: PLUGIN_TYPE.to_owned(),
         name: name.to_owned(),
@@ -38,14 +38,6 @@ fn world() -> World {
     world.apply(create_secret("key", "key", b"key"));
     world.apply(create_config("conf", "conf", b"conf"));
     world
-}
-
-fn set_level(world: &mut World, feature_level: u32) {
-    let cluster = Cluster::clone(world.state.cluster().unwrap());
-    world.state.set_cluster(Cluster {
-        feature_level,
-        ..cluster
-    });
 }
 
 fn label(spec: &mut ServiceSpec, key: &str, value: &str) {
@@ -241,23 +233,20 @@ fn a_rollback_must_be_usable_too() {
 }
 
 #[test]
-fn variables_need_all_managers_to_support_them() {
-    let mut world = world();
-    set_level(&mut world, VARIABLES_LEVEL - 1);
-    assert!(rejection(&world, &spec(|_| {})).contains("requires feature level 16"));
-}
-
-#[test]
 fn an_upgrade_does_not_replace_tasks_whose_labels_were_ignored() {
     for (first, later) in [("pw", "pw"), ("other", "other"), ("pw", "other")] {
         let mut world = world();
-        set_level(&mut world, VARIABLES_LEVEL - 1);
-        world.add_service(spec(|spec| label(spec, LABEL, first)));
+        world.add_service(spec(|spec| {
+            spec.annotations.as_mut().unwrap().labels.remove(LABEL);
+        }));
         world.run();
-        let task = world.only("web");
+        // Before feature level 16, a task got its service's labels but no variables.
+        let mut task = Task::clone(&world.only("web"));
+        let labels = &mut task.service_annotations.get_or_insert_default().labels;
+        labels.insert(LABEL.to_owned(), first.to_owned());
         assert!(task.variables.is_empty());
+        world.state.set_task(&task.id, Some(task.clone()));
         world.change_service("web", |spec| label(spec, LABEL, later));
-        set_level(&mut world, VARIABLES_LEVEL);
         world.run_for(Duration::MINUTE);
         assert_eq!(world.only("web").id, task.id);
     }

@@ -128,7 +128,6 @@ pub enum Cause {
     /// A manager's address is outside the networks that peer unlock allows.
     OutsideUnlockNetworks,
     TooFewForPeerUnlock,
-    PeerUnlockNeedsUpgrade,
 
     // The managers.
     /// A manager's log is missing entries that it had acknowledged.

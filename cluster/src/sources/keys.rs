@@ -159,9 +159,7 @@ impl State {
     /// Returns true if the leader must generate the first keys. They are generated before their
     /// first use, so that every backup has them.
     pub fn needs_secret_keys(&self) -> bool {
-        self.feature_level() >= SOURCES_LEVEL
-            && self.sources.keys.is_none()
-            && !self.takeover().is_some_and(Takeover::is_frozen)
+        self.sources.keys.is_none() && !self.takeover().is_some_and(Takeover::is_frozen)
     }
 
     /// If `data` is a sealed file, replaces it with the value inside.

@@ -439,7 +439,6 @@ fn nothing_is_stored_below_the_feature_level() {
     let mut old = crate::objects::Cluster::clone(state.cluster().unwrap());
     old.feature_level = crate::SOURCES_LEVEL - 1;
     state.set_cluster(old);
-    assert!(!state.needs_secret_keys());
     for op in [
         set_source(&state, &[]),
         create("s", "s", b"x", Some(generated())),

@@ -168,136 +168,119 @@ pub(super) fn announced_level(node: &Node) -> Option<u32> {
 }
 
 impl crate::objects::ChangeVersions {
-    /// Returns the feature level that these changes need, and what they need it for.
-    pub fn required_level(&self) -> (u32, &'static str) {
-        let changes = || self.changes.iter();
-        if changes().any(|change| change.immediate) {
-            (RELEASE_0_6_LEVEL, "an immediate update")
-        } else if changes().any(|change| change.replace) {
-            (RELEASE_0_4_LEVEL, "replacing tasks to deliver a version")
-        } else if changes().any(|change| change.keep_newer) {
-            (VARIABLES_LEVEL, "keeping the newer data in tasks")
-        } else if changes().any(|change| change.safe) {
-            (SAFE_SECRETS_LEVEL, "a safe rollout")
-        } else {
-            (VERSIONS_LEVEL, "changing the data of a secret or config")
-        }
+    /// Returns the feature level that these changes need, and what they need it for. Returns `None`
+    /// if the previous release supports them.
+    pub fn required_level(&self) -> Option<(u32, &'static str)> {
+        let is_immediate = self.changes.iter().any(|change| change.immediate);
+        is_immediate.then_some((RELEASE_0_6_LEVEL, "an immediate update"))
     }
 }
 
 impl Op {
     /// Returns the feature level that this operation requires, and a description for error
-    /// messages. Returns `None` for operations from the first release.
+    /// messages. Returns `None` if the previous release supports the operation.
     ///
     /// A manager stops when it encounters an unknown operation, so rejecting one while applying it
     /// is too late. An operation must never be proposed below its level.
     #[deny(clippy::wildcard_enum_match_arm)]
     pub fn required_level(&self) -> Option<(u32, &'static str)> {
-        Some(match self {
-            Op::StartNetworks(_)
-            | Op::CreateNetwork(_)
-            | Op::RemoveNetwork(_)
-            | Op::RotateNetworkKeys(_)
-            | Op::AttachContainer(_)
-            | Op::DetachContainer(_)
-            | Op::SetNetworkMtu(_) => (NETWORKS_LEVEL, "an overlay network"),
-            Op::MoveEngine(_) | Op::OfferGate(_) | Op::TakeEngine(_) => {
-                (ENGINES_LEVEL, "adopting an engine")
+        match self {
+            Op::MarkUnread(_) => {
+                Some((RELEASE_0_6_LEVEL, "replacing tasks that don't read a value"))
             }
-            Op::SetSecretRollout(_) | Op::EndTrials(_) | Op::RecordImageChecks(_) => {
-                (SAFE_SECRETS_LEVEL, "a safe rollout")
-            }
-            Op::MarkUnread(_) => (RELEASE_0_6_LEVEL, "replacing tasks that don't read a value"),
             Op::ChangeVersions(op) => op.required_level(),
+            Op::ImportSecrets(op) => op.updated.as_ref()?.required_level(),
             Op::SetUnsavedValues(op) if op.discards_kept || !op.kept.is_empty() => {
-                (RELEASE_0_6_LEVEL, "keeping a node's unsaved values")
+                Some((RELEASE_0_6_LEVEL, "keeping a node's unsaved values"))
             }
-            Op::SetUnsavedValues(_) => (SAFE_SECRETS_LEVEL, "checking a node's unsaved values"),
-            Op::OrderVersions(_) => (VERSIONS_LEVEL, "changing the data of a secret or config"),
-            Op::NoteUnlockShares(_) => (UNLOCK_LEVEL, "splitting the unlock key"),
-            Op::SetPeerUnlock(_) | Op::EnrolMachine(_) | Op::UnlockMachine(_) => {
-                (UNLOCK_LEVEL, "peer unlock")
-            }
-            Op::ConfirmUnlockKey(_) | Op::ConfirmMachine(_) => {
-                (UNLOCK_ROTATION_LEVEL, "confirming an unlock key")
-            }
-            Op::GiveBack(_) | Op::FinishTakeover(_) => (TAKEOVER_LEVEL, "a takeover"),
-            Op::SetRecovery(_) => (AUDIT_DETAILS_LEVEL, "recording a recovery"),
-            Op::RecordBackup(_) => (LAST_BACKUP_LEVEL, "recording a backup"),
-            Op::RetireNetworkKeys(_) => (RETIRED_KEYS_LEVEL, "replacing all network keys"),
-            Op::StartAccessAuthority(_)
-            | Op::RotateAccessAuthority(_)
-            | Op::CreateUser(_)
-            | Op::UpdateUser(_)
-            | Op::RemoveUser(_)
-            | Op::IssueUserCertificate(_)
-            | Op::RevokeUserCertificates(_) => (ACCESS_LEVEL, "managing users"),
-            Op::ConfineStack(_) | Op::ReleaseStack(_) => (ACCESS_LEVEL, "confining a stack"),
-            Op::SetUsePolicy(_) => (ACCESS_LEVEL, "a policy for a secret or config"),
-            Op::NoteAccess(_) | Op::StartAudit(_) => (ACCESS_LEVEL, "the audit log"),
-            Op::SetIdentityAuthority(_) | Op::RenewIdentities(_) | Op::NoteIdentities(_) => {
-                (IDENTITY_LEVEL, "a service identity")
-            }
-            Op::SetSource(op)
-                if (op.source.iter().flat_map(|it| &it.acme)).any(|it| it.weekly_limit > 0) =>
-            {
-                (RELEASE_0_5_LEVEL, "changing the weekly limit")
-            }
-            Op::SetSource(op) if op.source.iter().any(|source| source.acme.is_some()) => {
-                (RELEASE_0_4_LEVEL, "an ACME source")
-            }
-            Op::RecordOrder(_) => (RELEASE_0_4_LEVEL, "an ACME source"),
-            Op::SetSource(_) | Op::RemoveSource(_) => (SOURCES_LEVEL, "a source"),
-            Op::SetSecretKeys(_) => (SOURCES_LEVEL, "a sealing or login key"),
-            Op::ExtendTrustHistory(_) => (TRUST_LEVEL, "the trust history"),
-            Op::RecordLeadership(_) | Op::RequireValueCheck(_) => {
-                (RELEASE_0_4_LEVEL, "detecting a reverted manager")
-            }
-            Op::RetireKeys(_) | Op::DismissExposure(_) | Op::RotateAuditKeys(_) => {
-                (RELEASE_0_4_LEVEL, "replacing all keys")
-            }
-            Op::AcknowledgeKeyChange(_) => {
-                (RELEASE_0_4_LEVEL, "acknowledging an unlock key change")
-            }
-            Op::SetNativeLimit(_) => (RELEASE_0_4_LEVEL, "a cluster-wide limit on native tasks"),
-            Op::PurgeSecret(op) if op.is_config => (RELEASE_0_6_LEVEL, "purging a config"),
-            Op::PurgeSecret(_) => (SOURCES_LEVEL, "purging a secret"),
-            Op::ImportSecrets(op) => (op.updated.iter().map(|op| op.required_level()))
-                .fold((SOURCES_LEVEL, "importing secrets"), Ord::max),
-            // Only a cluster that was restored from a backup proposes this.
-            Op::ApproveRestored(_) => return None,
-            // The operations of the first release. Never add to this list.
-            Op::Bootstrap(_)
-            | Op::UpdateCluster(_)
-            | Op::CreateNode(_)
-            | Op::UpdateNode(_)
-            | Op::RemoveNode(_)
-            | Op::RequestCertificate(_)
-            | Op::StoreCertificate(_)
-            | Op::ObserveNodes(_)
-            | Op::CreateSecret(_)
-            | Op::UpdateSecret(_)
-            | Op::RemoveSecret(_)
-            | Op::CreateConfig(_)
-            | Op::UpdateConfig(_)
-            | Op::RemoveConfig(_)
-            | Op::CreateService(_)
-            | Op::UpdateService(_)
-            | Op::RemoveService(_)
-            | Op::ChangeTasks(_)
-            | Op::ReportTasks(_)
-            | Op::MarkForRenewal(_)
-            | Op::QuarantineNodes(_)
-            | Op::RevokeCertificates(_)
-            | Op::CreateJoinToken(_)
-            | Op::RevokeJoinToken(_)
-            | Op::ReturnReservations(_)
-            | Op::NoteSigner(_)
-            | Op::GrantReturn(_)
-            | Op::NoteReturn(_)
+            Op::PurgeSecret(op) if op.is_config => Some((RELEASE_0_6_LEVEL, "purging a config")),
+            // The operations of the previous release. Never add a newer one to this list.
+            Op::AcknowledgeKeyChange(_)
+            | Op::ApproveRestored(_)
             | Op::ApproveReturn(_)
-            | Op::SetReturnWindow(_) => return None,
-        })
+            | Op::AttachContainer(_)
+            | Op::Bootstrap(_)
+            | Op::ChangeTasks(_)
+            | Op::ConfineStack(_)
+            | Op::ConfirmMachine(_)
+            | Op::ConfirmUnlockKey(_)
+            | Op::CreateConfig(_)
+            | Op::CreateJoinToken(_)
+            | Op::CreateNetwork(_)
+            | Op::CreateNode(_)
+            | Op::CreateSecret(_)
+            | Op::CreateService(_)
+            | Op::CreateUser(_)
+            | Op::DetachContainer(_)
+            | Op::DismissExposure(_)
+            | Op::EndTrials(_)
+            | Op::EnrolMachine(_)
+            | Op::ExtendTrustHistory(_)
+            | Op::FinishTakeover(_)
+            | Op::GiveBack(_)
+            | Op::GrantReturn(_)
+            | Op::IssueUserCertificate(_)
+            | Op::MarkForRenewal(_)
+            | Op::MoveEngine(_)
+            | Op::NoteAccess(_)
+            | Op::NoteIdentities(_)
+            | Op::NoteReturn(_)
+            | Op::NoteSigner(_)
+            | Op::NoteUnlockShares(_)
+            | Op::ObserveNodes(_)
+            | Op::OfferGate(_)
+            | Op::OrderVersions(_)
+            | Op::PurgeSecret(_)
+            | Op::QuarantineNodes(_)
+            | Op::RecordBackup(_)
+            | Op::RecordImageChecks(_)
+            | Op::RecordLeadership(_)
+            | Op::RecordOrder(_)
+            | Op::ReleaseStack(_)
+            | Op::RemoveConfig(_)
+            | Op::RemoveNetwork(_)
+            | Op::RemoveNode(_)
+            | Op::RemoveSecret(_)
+            | Op::RemoveService(_)
+            | Op::RemoveSource(_)
+            | Op::RemoveUser(_)
+            | Op::RenewIdentities(_)
+            | Op::ReportTasks(_)
+            | Op::RequestCertificate(_)
+            | Op::RequireValueCheck(_)
+            | Op::RetireKeys(_)
+            | Op::RetireNetworkKeys(_)
+            | Op::ReturnReservations(_)
+            | Op::RevokeCertificates(_)
+            | Op::RevokeJoinToken(_)
+            | Op::RevokeUserCertificates(_)
+            | Op::RotateAccessAuthority(_)
+            | Op::RotateAuditKeys(_)
+            | Op::RotateNetworkKeys(_)
+            | Op::SetIdentityAuthority(_)
+            | Op::SetNativeLimit(_)
+            | Op::SetNetworkMtu(_)
+            | Op::SetPeerUnlock(_)
+            | Op::SetRecovery(_)
+            | Op::SetReturnWindow(_)
+            | Op::SetSecretKeys(_)
+            | Op::SetSecretRollout(_)
+            | Op::SetSource(_)
+            | Op::SetUnsavedValues(_)
+            | Op::SetUsePolicy(_)
+            | Op::StartAccessAuthority(_)
+            | Op::StartAudit(_)
+            | Op::StartNetworks(_)
+            | Op::StoreCertificate(_)
+            | Op::TakeEngine(_)
+            | Op::UnlockMachine(_)
+            | Op::UpdateCluster(_)
+            | Op::UpdateConfig(_)
+            | Op::UpdateNode(_)
+            | Op::UpdateSecret(_)
+            | Op::UpdateService(_)
+            | Op::UpdateUser(_) => None,
+        }
     }
 }
 
@@ -309,7 +292,7 @@ impl State {
 
     /// Returns true at [`SAFE_SECRETS_LEVEL`]. Below it, commands must be applied exactly as
     /// earlier releases apply them.
-    pub fn supports_safe_rollouts(&self) -> bool {
+    pub(crate) fn supports_safe_rollouts(&self) -> bool {
         self.feature_level() >= SAFE_SECRETS_LEVEL
     }
 
@@ -386,22 +369,16 @@ mod tests {
         assert_eq!(level(&[("Network", "level-9"), ("Volume", "host")]), None);
     }
 
-    /// Fails if a new operation doesn't have a feature level. The first release used field numbers
-    /// up to 89, and only a restored cluster proposes 130.
+    /// Fails if a new operation doesn't have a feature level.
     #[test]
-    fn every_later_operation_requires_a_level() {
+    fn only_the_previous_releases_operations_need_no_level() {
         use prost::{Message, encoding};
-        let mut later = 0;
-        for number in (90..400).filter(|number| *number != 130) {
+        let ops = (1..1000).filter_map(|number| {
             let mut bytes = Vec::new();
             encoding::bytes::encode(number, &Vec::new(), &mut bytes);
-            let command = crate::objects::Command::decode(bytes.as_slice()).unwrap();
-            if let Some(op) = command.op {
-                assert!(op.required_level().is_some(), "{}", op.kind());
-                later += 1;
-            }
-        }
-        assert!(later >= 20, "{later}");
+            crate::objects::Command::decode(bytes.as_slice()).ok()?.op
+        });
+        assert_eq!(ops.filter(|op| op.required_level().is_none()).count(), 87);
     }
 
     /// Operators use the version to tell which managers still need an upgrade.

@@ -12,7 +12,7 @@ use waxseal_ca::{
 
 use super::{floor, rejoin::known_issuers, root::issuer_rules};
 use crate::{
-    RELEASE_0_4_LEVEL, Record, SigningCa, State, TRUST_LEVEL,
+    RELEASE_0_4_LEVEL, Record, SigningCa, State,
     objects::{
         Cluster, ExtendTrustHistory, ManagerKey, Node, NodeRole, PastIssuer, SignedTrust,
         TrustHistory, TrustLink, TrustSummary, TrustedManager, nodes::MemberView,
@@ -69,8 +69,7 @@ pub fn next_link(state: &State, leader_id: &str) -> Result<Option<ExtendTrustHis
     let is_current = last.is_some_and(|link| link.number == history.number)
         && holders(state).eq(&history.holders)
         && history.is_released == floor::must_release(state);
-    if is_current || state.feature_level() < TRUST_LEVEL || holders(state).all(|id| id != leader_id)
-    {
+    if is_current || holders(state).all(|id| id != leader_id) {
         return Ok(None);
     }
     let key = NodeKey::generate()?;

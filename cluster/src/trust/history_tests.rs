@@ -157,16 +157,6 @@ fn a_changed_or_incomplete_history_is_rejected() {
     assert_eq!(verify(&old, &signed).unwrap().checkpoint, held(&state));
 }
 
-#[test]
-fn older_managers_get_no_history() {
-    let mut state = bootstrapped();
-    let mut cluster = Cluster::clone(state.cluster().unwrap());
-    cluster.feature_level = TRUST_LEVEL - 1;
-    state.set_cluster(cluster);
-    happen(&mut state, Event::Rotate { compromised: false });
-    assert!(!exists(&state));
-}
-
 fn events() -> impl Strategy<Value = Vec<Event>> {
     let event = prop_oneof![
         4 => (0..3u8, any::<bool>()).prop_map(|(node, is_manager)| Event::SetRole { node, is_manager }),

@@ -115,10 +115,7 @@ pub fn next_step(state: &State, node_id: &str, own: Option<OwnEnrollment>) -> En
         return EnrollmentStep::Enroll;
     }
     let interval = confirmation_interval(policy);
-    let is_tracked = state
-        .cluster()
-        .is_some_and(|cluster| unlock_key::is_tracked(cluster));
-    if is_tracked && (own.confirmed_ago >= interval || is_unseen_for(state, machine, interval)) {
+    if own.confirmed_ago >= interval || is_unseen_for(state, machine, interval) {
         EnrollmentStep::Confirm
     } else {
         EnrollmentStep::Nothing

@@ -32,8 +32,8 @@ pub fn epoch(cluster: &Cluster) -> u64 {
     cluster.unlock_key.as_ref().map_or(0, |record| record.epoch)
 }
 
-/// Returns true if all managers support confirming their unlock key and that they are running.
-pub fn is_tracked(cluster: &Cluster) -> bool {
+/// Returns true at the levels at which managers confirm their unlock key and that they are running.
+pub(crate) fn is_tracked(cluster: &Cluster) -> bool {
     cluster.feature_level >= UNLOCK_ROTATION_LEVEL
 }
 
@@ -78,8 +78,7 @@ pub fn managers(state: &State) -> impl Iterator<Item = &Arc<Node>> {
 /// Returns what a manager still has to do before a restart is safe, if anything.
 pub fn pending(state: &State, node: &Node) -> Option<Pending> {
     let cluster = state.cluster()?;
-    let is_tracked = is_tracked(cluster);
-    let lacks_key = is_tracked && node.unlock_key_epoch != epoch(cluster);
+    let lacks_key = node.unlock_key_epoch != epoch(cluster);
     if lacks_key && node.unlock_key_epoch != 0 {
         return Some(Pending::PreviousKey);
     }
@@ -88,7 +87,7 @@ pub fn pending(state: &State, node: &Node) -> Option<Pending> {
             return Some(Pending::Enrollment);
         };
         let overdue = 2 * peer_unlock::confirmation_interval(policy);
-        if is_tracked && peer_unlock::is_unseen_for(state, machine, overdue) {
+        if peer_unlock::is_unseen_for(state, machine, overdue) {
             return Some(Pending::Confirmation);
         }
     }
@@ -141,19 +140,11 @@ pub fn problems(state: &State) -> Vec<Problem> {
         let found = [manager_problem(state, node), unsaved_problem(state, node)];
         problems.extend(found.into_iter().flatten().map(|it| it.about(&node.id)));
     }
-    if peer_unlock::is_on(cluster) {
-        if managers(state).count() < MIN_MANAGERS_FOR_PEER_UNLOCK {
-            problems.push(Cause::TooFewForPeerUnlock.problem(
-                "peer unlock can't work with fewer than three managers, because a majority must \
-                 keep running",
-            ));
-        }
-        if !is_tracked(cluster) {
-            problems.push(Cause::PeerUnlockNeedsUpgrade.problem(
-                "until all managers are upgraded, peer unlock may accept a disk that was copied \
-                 before a key rotation",
-            ));
-        }
+    if peer_unlock::is_on(cluster) && managers(state).count() < MIN_MANAGERS_FOR_PEER_UNLOCK {
+        problems.push(Cause::TooFewForPeerUnlock.problem(
+            "peer unlock can't work with fewer than three managers, because a majority must keep \
+             running",
+        ));
     }
     problems
 }

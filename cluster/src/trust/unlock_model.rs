@@ -24,10 +24,7 @@ use crate::{
         Membership, Node, NodeRole, NoteUnlockShares, PeerUnlockPolicy, SetPeerUnlock,
         UnlockKeyRecord, UpdateCluster, command::Op,
     },
-    state::{
-        State,
-        feature_level::{UNLOCK_LEVEL, UNLOCK_ROTATION_LEVEL},
-    },
+    state::{State, feature_level::UNLOCK_LEVEL},
     testing::{MANAGER, at, bootstrapped, command, node},
 };
 
@@ -52,7 +49,6 @@ enum Event {
     AutolockOff,
     /// Sets `max_absence` in seconds, or disables peer unlock.
     Policy(Option<i64>),
-    Upgrade,
 }
 
 fn events() -> impl Strategy<Value = Vec<Event>> {
@@ -67,7 +63,6 @@ fn events() -> impl Strategy<Value = Vec<Event>> {
         1 => manager().prop_map(Event::RotateDuringEnrollment),
         1 => Just(Event::AutolockOff),
         2 => proptest::option::weighted(0.8, 100..400i64).prop_map(Event::Policy),
-        2 => Just(Event::Upgrade),
     ];
     vec(event, 1..50)
 }
@@ -97,17 +92,14 @@ struct World {
     now: i64,
     hosts: [Host; 3],
     copies: Vec<(usize, Disk)>,
-    /// Epoch of the last key change after the upgrade. Earlier keys must be useless.
+    /// Epoch of the last key change. Earlier keys must be useless.
     guarded_epoch: u64,
     secrets: u64,
 }
 
 impl World {
-    fn new(level: u32) -> World {
+    fn new() -> World {
         let mut state = bootstrapped();
-        let mut cluster = Cluster::clone(state.cluster().unwrap());
-        cluster.feature_level = level;
-        state.set_cluster(cluster);
         for id in IDS {
             let mut manager = node(id, NodeRole::Manager);
             let spec = manager.spec.as_mut().unwrap();
@@ -164,9 +156,7 @@ impl World {
     fn change_key(&mut self, key: Vec<u8>) {
         let epoch = unlock_key::epoch(self.cluster()) + 1;
         self.update_cluster(|cluster| cluster.unlock_key = Some(UnlockKeyRecord { key, epoch }));
-        if unlock_key::is_tracked(self.cluster()) {
-            self.guarded_epoch = epoch;
-        }
+        self.guarded_epoch = epoch;
         self.withdraw_promises();
     }
 
@@ -186,7 +176,6 @@ impl World {
         self.secrets += 1;
         let secret = self.secrets.to_be_bytes().repeat(4);
         let epoch = unlock_key::epoch(self.cluster());
-        let is_tracked = unlock_key::is_tracked(self.cluster());
         self.hosts[index].disk = Disk {
             secret: secret.clone(),
             epoch,
@@ -198,7 +187,7 @@ impl World {
                 secret,
                 ..MachineRecord::default()
             }),
-            key_epoch: if is_tracked { epoch } else { 0 },
+            key_epoch: epoch,
         })
     }
 
@@ -239,8 +228,7 @@ impl World {
                 }
             }
             let epoch = unlock_key::epoch(self.cluster());
-            let is_tracked = unlock_key::is_tracked(self.cluster());
-            if is_tracked && self.node(index).unlock_key_epoch != epoch {
+            if self.node(index).unlock_key_epoch != epoch {
                 self.apply(Op::ConfirmUnlockKey(ConfirmUnlockKey {
                     node_id,
                     epoch,
@@ -274,7 +262,7 @@ impl World {
             _ if !self.has_quorum() => {}
             Event::Rotate => self.change_key(vec![7; 32]),
             Event::RotateDuringEnrollment(index) => {
-                if self.hosts[index].is_running && unlock_key::is_tracked(self.cluster()) {
+                if self.hosts[index].is_running {
                     let late = self.prepare_enrollment(index);
                     self.stop(index);
                     self.change_key(vec![7; 32]);
@@ -291,9 +279,6 @@ impl World {
                 self.apply(Op::SetPeerUnlock(SetPeerUnlock { policy }))
                     .unwrap();
                 self.withdraw_promises();
-            }
-            Event::Upgrade => {
-                self.update_cluster(|cluster| cluster.feature_level = UNLOCK_ROTATION_LEVEL);
             }
         }
         self.run_managers();
@@ -351,11 +336,8 @@ proptest! {
     })]
 
     #[test]
-    fn only_recent_disks_with_the_current_key_are_unlocked(
-        level in UNLOCK_LEVEL..=UNLOCK_ROTATION_LEVEL,
-        events in events(),
-    ) {
-        let mut world = World::new(level);
+    fn only_recent_disks_with_the_current_key_are_unlocked(events in events()) {
+        let mut world = World::new();
         for event in &events {
             world.happen(event);
             world.check();
@@ -365,7 +347,7 @@ proptest! {
 
 #[test]
 fn a_rotation_reports_invalid_shares_and_offline_managers() {
-    let mut world = World::new(UNLOCK_ROTATION_LEVEL);
+    let mut world = World::new();
     let split = NoteUnlockShares {
         epoch: 1,
         shares: 5,
@@ -405,18 +387,22 @@ fn a_rotation_reports_invalid_shares_and_offline_managers() {
 }
 
 #[test]
-fn older_managers_get_no_records_that_they_cannot_read() {
-    let mut world = World::new(UNLOCK_LEVEL);
-    world.happen(&Event::Stop(2));
-    world.happen(&Event::Rotate);
+fn commands_at_level_9_record_no_presence() {
+    let mut world = World::new();
+    let mut cluster = world.cluster().clone();
+    cluster.feature_level = UNLOCK_LEVEL;
+    world.state.set_cluster(cluster);
+    let mut node = world.node(2).clone();
+    node.machine = None;
+    world.state.set_node(IDS[2], Some(node));
+    let mut enrollment = world.prepare_enrollment(2);
+    if let Op::EnrolMachine(op) = &mut enrollment {
+        op.key_epoch = 0;
+    }
+    world.apply(enrollment).unwrap();
     let machine = peer_unlock::enrollment(world.node(2)).unwrap();
     assert_eq!(machine.seen_at, None);
     let node_id = MANAGER.to_owned();
     let confirmed = world.apply(Op::ConfirmMachine(ConfirmMachine { node_id }));
     assert!(matches!(confirmed, Err(Refusal::Precondition { .. })));
-    let warnings = unlock_key::problems(&world.state);
-    assert!(
-        warnings[0].text.contains("until all managers are upgraded"),
-        "{warnings:?}"
-    );
 }

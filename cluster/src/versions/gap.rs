@@ -111,8 +111,7 @@ impl Versions<'_> {
         if !self.predates_gap(task) {
             return (order_number(task), 0);
         }
-        let has_files = objects_of(task).next().is_some();
-        if has_files && self.state.records_version_history() {
+        if objects_of(task).next().is_some() {
             (0, self.check_number())
         } else {
             (0, 0)

@@ -6,7 +6,7 @@ use waxseal_secrets::{AssignmentSet, Kind, TaskNeeds};
 
 use super::Versions;
 use crate::{
-    PayloadId, VARIABLES_LEVEL, config_ids, is_final, is_waxseal_node,
+    PayloadId, config_ids, is_final, is_waxseal_node,
     objects::{
         ObjectVersion, Task, TaskState, TaskVersions, VersionReport, config_reference::Target,
         references::payloads_of, timestamps::micros, version_record::Rollout,
@@ -134,7 +134,7 @@ impl<'a> Versions<'a> {
     pub fn sends_config_copies(self, node_id: &str) -> bool {
         let node = self.state.node(node_id).filter(|it| !is_waxseal_node(it));
         let release = node.and_then(|it| it.engine_release());
-        release >= Some((20, 0, 0)) && self.state.feature_level() >= VARIABLES_LEVEL
+        release >= Some((20, 0, 0))
     }
 
     /// Returns the secrets or configs to send to a task's node: the current versions, plus a

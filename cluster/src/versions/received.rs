@@ -2,11 +2,10 @@
 
 use time::{Duration, OffsetDateTime};
 
-use super::{held_version, is_confirmed, objects_of, report_of};
+use super::{held_version, objects_of};
 use crate::{
     State, date_time,
     objects::{FailureStreak, ReceivedChange, Task, VersionHistory, VersionRecord},
-    state::history::FIRST_VERSION,
     timestamp,
 };
 
@@ -22,18 +21,9 @@ pub(crate) fn held_versions<'a>(
 }
 
 /// Returns the latest version change that a task received for a secret or config.
-pub(crate) fn last_received_change(state: &State, task: &Task, id: &str) -> Option<ReceivedChange> {
-    let order = task.contents.as_ref()?;
-    if state.records_version_history() {
-        return order.received.iter().find(|it| it.object_id == id).cloned();
-    }
-    // During an upgrade, only the latest in-place change is known.
-    let before = order.before.iter().find(|before| before.object_id == id);
-    (order.changed != 0 && is_confirmed(task)).then(|| ReceivedChange {
-        previous: before.map_or(FIRST_VERSION, |before| before.version),
-        at: report_of(task).and_then(|report| report.at),
-        ..ReceivedChange::default()
-    })
+pub(crate) fn last_received_change(task: &Task, id: &str) -> Option<ReceivedChange> {
+    let mut received = task.contents().received.iter();
+    received.find(|it| it.object_id == id).cloned()
 }
 
 impl FailureStreak {

@@ -2,16 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use super::{
-    UNKNOWN_VERSION, Versions, held_version, is_confirmed, objects_of, orders::list_versions,
-    version_in, wanted_version,
-};
+use super::{Versions, held_version, is_confirmed, objects_of, orders::list_versions, version_in};
 use crate::{
     PayloadId, RELEASE_0_5_LEVEL,
-    objects::{
-        HealthConfig, HeldVersions, ReceivedChange, Task, TaskReport, TaskState, TaskStatus,
-        timestamps::micros,
-    },
+    objects::{HealthConfig, ReceivedChange, Task, TaskState, TaskStatus, timestamps::micros},
     observed_state,
     state::meta::Stamp,
 };
@@ -50,27 +44,6 @@ impl Versions<'_> {
             };
             report.health_check_millis = 6 * interval;
         }
-    }
-
-    /// Prepares a node's report for the log. Below feature level 15, the managers can't record that
-    /// a task's files are unverified, which matters after a rollback. They record the rolled-back
-    /// objects' versions as unknown instead.
-    pub fn adapt_report(self, mut report: TaskReport) -> TaskReport {
-        let contents = report.status.as_mut().and_then(|it| it.contents.as_mut());
-        if let Some(contents) = contents.filter(|it| it.is_unverified && it.impossible)
-            && !self.state.supports_safe_rollouts()
-            && let Some(task) = self.state.task(&report.task_id)
-        {
-            let versions = list_versions(task, |object| match self.state.history(object) {
-                Some(history) if history.last > wanted_version(task, object.id) => UNKNOWN_VERSION,
-                _ => (contents.held.as_ref()).map_or_else(
-                    || held_version(task, object.id),
-                    |held| version_in(&held.versions, object.id),
-                ),
-            });
-            contents.held = Some(HeldVersions { versions });
-        }
-        report
     }
 
     pub(super) fn records_passed_checks(self) -> bool {

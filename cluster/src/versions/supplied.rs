@@ -14,7 +14,6 @@ use zeroize::{Zeroize, Zeroizing};
 use crate::{
     PayloadId, Refusal, State,
     objects::{Annotations, Driver, command::Op, templates::is_template},
-    state::feature_level::VERSION_HISTORY_LEVEL,
     state::{
         history::FIRST_VERSION,
         versions::{DIGEST_SLOT, SealedData},
@@ -51,8 +50,7 @@ impl State {
     /// the command, so that pruned data isn't written to the log again with every deploy.
     ///
     /// # Errors
-    /// Returns [`Refusal::Invalid`] if the file can't become a version, and
-    /// [`Refusal::Precondition`] if it has changed and the feature level is too low.
+    /// Returns [`Refusal::Invalid`] if the file can't become a version.
     pub fn prepare_deployment(&self, op: &mut Op) -> Result<(), Refusal> {
         let (kind, id, key, spec) = match op {
             // A new supplier's data always applies.
@@ -103,10 +101,6 @@ impl State {
         {
             data.zeroize();
             return Ok(());
-        }
-        if !key.is_empty() && !self.is_current_data(PayloadId::new(kind, id), data) {
-            let what = format!("deploying a changed file for a {kind}");
-            self.require_level(VERSION_HISTORY_LEVEL, &what)?;
         }
         self.check_deployed_data(PayloadId::new(kind, id), templating.as_deref(), data)
     }

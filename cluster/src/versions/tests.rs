@@ -13,9 +13,7 @@ use crate::{
         version_change::Change,
     },
     state::{
-        feature_level::{
-            SAFE_SECRETS_LEVEL, VERSION_HISTORY_LEVEL, VERSIONS_LEVEL, feature_level_plugin,
-        },
+        feature_level::{VERSION_HISTORY_LEVEL, VERSIONS_LEVEL, feature_level_plugin},
         versions::DIGEST_SLOT,
     },
     testing::{annotations, at, command, node, report, run, status, with_running_service},
@@ -153,8 +151,6 @@ fn below_level_10_nothing_is_stored_that_earlier_releases_would_drop() {
     let mut state = with_running_service();
     set_level(&mut state, VERSIONS_LEVEL);
     deploy(&mut state, "shop", "payload").unwrap();
-    let refusal = deploy(&mut state, "shop", "changed").unwrap_err();
-    assert!(refusal.to_string().contains("requires feature level 10"));
     update(&mut state, "two");
     update(&mut state, "three");
     assert_eq!(change(&mut state, Change::Rollback(0)), Ok(2));
@@ -259,44 +255,42 @@ fn a_manager_that_runs_from_an_old_copy_doesnt_overwrite_newer_data() {
 }
 
 #[test]
-fn a_task_with_unverified_files_is_never_current_during_an_upgrade() {
-    for level in [VERSION_HISTORY_LEVEL, SAFE_SECRETS_LEVEL] {
-        let mut state = with_running_service();
-        set_level(&mut state, level);
-        let order = |state: &mut State| {
-            let order = OrderVersions {
-                task_ids: vec!["t1".into()],
-                ..OrderVersions::default()
-            };
-            run_next(state, Op::OrderVersions(order)).unwrap();
+fn a_task_with_unverified_files_is_never_current() {
+    let mut state = with_running_service();
+    set_level(&mut state, crate::RELEASE_0_5_LEVEL);
+    let order = |state: &mut State| {
+        let order = OrderVersions {
+            task_ids: vec!["t1".into()],
+            ..OrderVersions::default()
         };
-        // The task may have started with version 2, and its node can't change its files.
-        let mut contents = VersionReport::default();
-        for next in [Change::Data("new".into()), Change::Rollback(1)] {
-            change(&mut state, next).unwrap();
-            order(&mut state);
-            contents.fail(state.task("t1").unwrap(), "too old".into(), true);
-            let report = state.versions().adapt_report(TaskReport {
-                task_id: "t1".into(),
-                status: Some(TaskStatus {
-                    contents: Some(Box::new(contents.clone())),
-                    ..status(TaskState::Running)
-                }),
-            });
-            let op = ReportTasks {
-                node_id: "w1".into(),
-                reports: vec![report],
-            };
-            run_next(&mut state, Op::ReportTasks(op)).unwrap();
-            // A known version lets the task's successor trigger a rollback.
-            let task = state.task("t1").unwrap();
-            assert_eq!(held_version(task, "c1"), 1);
-            assert!(wanted_version(task, "s1") == 1 || held_version(task, "s1") == 1);
-        }
+        run_next(state, Op::OrderVersions(order)).unwrap();
+    };
+    // The task may have started with version 2, and its node can't change its files.
+    let mut contents = VersionReport::default();
+    for next in [Change::Data("new".into()), Change::Rollback(1)] {
+        change(&mut state, next).unwrap();
+        order(&mut state);
+        contents.fail(state.task("t1").unwrap(), "too old".into(), true);
+        let report = TaskReport {
+            task_id: "t1".into(),
+            status: Some(TaskStatus {
+                contents: Some(Box::new(contents.clone())),
+                ..status(TaskState::Running)
+            }),
+        };
+        let op = ReportTasks {
+            node_id: "w1".into(),
+            reports: vec![report],
+        };
+        run_next(&mut state, Op::ReportTasks(op)).unwrap();
+        // A known version lets the task's successor trigger a rollback.
         let task = state.task("t1").unwrap();
-        let delivery = crate::plan::delivery_state(&state, task, PayloadId::secret("s1"));
-        assert!(delivery != crate::plan::DeliveryState::Current, "{level}");
+        assert_eq!(held_version(task, "c1"), 1);
+        assert!(wanted_version(task, "s1") == 1 || held_version(task, "s1") == 1);
     }
+    let task = state.task("t1").unwrap();
+    let delivery = crate::plan::delivery_state(&state, task, PayloadId::secret("s1"));
+    assert!(delivery != crate::plan::DeliveryState::Current);
 }
 
 fn with_read(mut report: VersionReport, version: u64, state: ReadState) -> VersionReport {

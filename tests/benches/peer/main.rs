@@ -53,7 +53,7 @@
 //! - `logs` reads a million lines with `docker service logs`.
 //! - `launcher` compares starting a program with and without variables from secrets.
 //! - `takeover` imports a large stock swarm, and measures the API outage of a live takeover.
-//! - `audit` compares writes with and without the audit log, and searches a million records. Set
+//! - `audit` measures what authorization costs, and searches a million audit records. Set
 //!   `WAXSEAL_AUDIT_RECORDS` for another number.
 //! - `identities` compares signing with Vault, which `tests/identity/install` provides, and
 //!   measures what an identity costs a task. `WAXSEAL_IDENTITY_TASKS` changes the number of tasks.

@@ -4,10 +4,9 @@ use std::{collections::BTreeMap, fs};
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
-use waxseal_cluster::ACCESS_LEVEL;
 use waxseal_tests::{
     DaemonOptions, Managers, SecretLoad, Waxseal, eventually,
-    fault::{Fault, LEVEL_VARIABLE, Op},
+    fault::{Fault, Op},
     local_scenario, manager_token, next_write, node_id,
 };
 
@@ -93,20 +92,14 @@ fn all_managers_hold_every_acknowledged_change_exactly_once() -> Result<()> {
 }
 
 #[test]
-fn the_log_starts_with_an_upgrade_and_reports_disk_problems() -> Result<()> {
+fn the_log_reports_disk_problems() -> Result<()> {
     local_scenario("audit-disk", |scene| {
         let options = DaemonOptions {
             faults: true,
-            environment: vec![(LEVEL_VARIABLE, (ACCESS_LEVEL - 1).to_string())],
             ..DaemonOptions::default()
         };
         let mut node = Waxseal::start(scene, "node", &options)?;
         node.init(&[])?;
-        next_write(&node.engine, "old", SOON)?;
-        let said = node.cli.fails(&["audit", "ls"])?;
-        ensure!(said.contains("requires feature level 11"), "{said}");
-        node.set_variable(LEVEL_VARIABLE, ACCESS_LEVEL.to_string());
-        node.restart()?;
         eventually("the log starts", SOON, || list(&node, &[]))?;
         // 1. A full disk causes a warning until there is space again.
         let fault = Fault::on(&node);

@@ -105,7 +105,6 @@ pub(crate) fn resolve(
     scope: &Scope,
     spec: &mut ServiceSpec,
 ) -> Result<(), ApiError> {
-    spec.networks_beside_task &= state.keeps_networks_beside_task();
     let task = spec.task.as_mut();
     for asked in task.into_iter().flat_map(|task| &mut task.networks) {
         match predefined::find(&asked.target) {

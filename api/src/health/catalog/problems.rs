@@ -67,7 +67,6 @@ pub(crate) fn code(cause: &Cause) -> Option<Code> {
         UnlockKeyOutdated => Code::UnlockKeyOutdated,
         UnlockKeyNotSaved => Code::UnlockKeyNotSaved,
         NotEnrolled | OutsideUnlockNetworks | TooFewForPeerUnlock => Code::PeerUnlockUnavailable,
-        PeerUnlockNeedsUpgrade => Code::PeerUnlockNeedsUpgrade,
         LogRolledBack
         | LogUnverified { .. }
         | LogDiverged(_)

@@ -9,7 +9,7 @@ use waxseal_api_types::{
     findings::{Finding, Severity},
 };
 use waxseal_cluster::{
-    State, VARIABLES_LEVEL, counted, is_final,
+    State, counted, is_final,
     objects::{
         Service, Task,
         port_config::{Protocol, PublishMode},
@@ -76,15 +76,7 @@ fn missing_variables(state: &State, service: &Service) -> Option<Finding> {
             let text = format!("{text}, and its new tasks will be rejected: {problem}");
             return finding(Code::VariablesMissing, text);
         }
-        let found = finding(Code::VariablesMissing, text);
-        let found = found.run(&["service", "update", "--force", name]);
-        match state.require_level(VARIABLES_LEVEL, "") {
-            Ok(()) => found,
-            Err(_) => found.fix(format!(
-                "upgrade all managers, and then run waxseal service update --force {}",
-                shell_word(name)
-            )),
-        }
+        finding(Code::VariablesMissing, text).run(&["service", "update", "--force", name])
     })
 }
 

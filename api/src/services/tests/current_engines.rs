@@ -38,12 +38,6 @@ async fn ipv4_cannot_be_disabled_at_any_api_version() {
 #[tokio::test]
 async fn a_subnet_can_be_requested_by_its_size() {
     let sized = |name, size: u8| with_config(name, json!({"Subnet": format!("0.0.0.0/{size}")}));
-    let old = Client::of(&FakeCluster::manager_of_level(14).await);
-    let (status, response) = old.post("/networks/create", &sized("a", 26)).await;
-    assert!(
-        status >= 400 && response.to_string().contains("by its size"),
-        "{response}"
-    );
     let client = Client::of(&FakeCluster::manager().await);
     let gateway = with_config("a", json!({"Subnet": "0.0.0.0/24", "Gateway": "0.0.0.1"}));
     for body in [sized("a", 7), sized("a", 31), gateway] {

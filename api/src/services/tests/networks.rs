@@ -137,10 +137,6 @@ async fn networks_beside_the_task_are_read_back_there_by_clients_that_know_the_p
         let spec = &read["Spec"];
         [&spec["Networks"], &spec["TaskTemplate"]["Networks"]].map(Value::clone)
     };
-    // A manager from an earlier release wouldn't record where the networks were specified.
-    let client = Client::of(&FakeCluster::manager_of_level(5).await);
-    client.create(&spec).await;
-    assert_eq!(places(&client, "1.43").await, [Value::Null, host.clone()]);
     let client = Client::of(&FakeCluster::manager().await);
     client.create(&spec).await;
     assert_eq!(places(&client, "1.43").await, [host.clone(), Value::Null]);
@@ -286,15 +282,6 @@ async fn retiring_all_keys_reports_what_is_left() {
     let (_, progress) = client.get("/waxseal/v1/networks/keys").await;
     assert_eq!(progress["rotations_left"], 3);
     assert_eq!(progress["waiting"], json!(["engine"]));
-}
-
-#[tokio::test]
-async fn a_cluster_with_older_managers_rotates_once_and_reports_that() {
-    let cluster = FakeCluster::manager_of_level(9).await;
-    let before = confirm_keys(&cluster);
-    let (status, response) = Client::of(&cluster).post(ROTATE_ALL, &Value::Null).await;
-    assert!(status == 200 && response["all"] == false, "{response}");
-    assert!(newest_key(&cluster) > before);
 }
 
 const ROTATE_ALL: &str = "/waxseal/v1/networks/keys/rotate?all=true";

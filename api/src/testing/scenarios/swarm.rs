@@ -617,22 +617,3 @@ async fn a_root_with_an_external_key_is_rotated_with_a_signature_of_the_external
     let after = root_of(&cluster);
     assert_eq!((after.ca_key, after.root_rotation), (before.ca_key, None));
 }
-
-#[tokio::test]
-async fn managers_too_old_for_rotations_are_named() {
-    let cluster = FakeCluster::manager_of_level(2).await;
-    let client = Client::of(&cluster);
-    let before = root_of(&cluster);
-    let (status, text) = change_ca(&client, json!({"ForceRotate": 1})).await;
-    assert_eq!(status, 400);
-    let refusal = "rotating the root CA requires feature level 3, but the managers are at level 2; \
-     upgrade waxseal on ";
-    assert!(text.contains(refusal), "{text}");
-    let response = client.post("/waxseal/v1/ca/rotate", &json!({})).await;
-    assert_eq!(response.status, 400);
-    assert!(response.text.contains(refusal), "{}", response.text);
-    assert!(root_of(&cluster) == before);
-    // Other settings can still be changed.
-    let (status, text) = change_ca(&client, json!({"NodeCertExpiry": 7_200_000_000_000_i64})).await;
-    assert_eq!(status, 200, "{text}");
-}

@@ -13,7 +13,7 @@ use waxseal_api_types::identity::{
 };
 use waxseal_ca::service::{JwtKey, ServiceCa};
 use waxseal_cluster::{
-    IDENTITY_LEVEL, Refusal, State as ClusterState,
+    Refusal, State as ClusterState,
     access::Scope,
     chain_text,
     identity::{Reports, SettingsChange, settings_of},
@@ -97,11 +97,9 @@ async fn reports(api: &ApiState, service_id: &str) -> Result<Reports, ApiError> 
 }
 
 async fn bundle(State(api): State<ApiState>) -> Result<Response, Problem> {
-    let authority = api.read(|state| {
-        state.require_level(IDENTITY_LEVEL, "a service identity")?;
-        Ok::<_, Refusal>(state.identity_authority().cloned())
-    });
-    let authority = authority.await?.map_err(ApiError::from)?;
+    let authority = api
+        .read(|state| state.identity_authority().cloned())
+        .await?;
     let authority = authority.ok_or_else(|| {
         let text = "this cluster has no root for services yet";
         ApiError::new(StatusCode::NOT_FOUND, text).hint(

@@ -194,17 +194,11 @@ async fn fetch_value(
         // A login can use up a credential.
         return Err(ApiError::bad_request("a dry run can't read from a source"));
     }
-    let read = api.read(|state| {
-        (
-            state.known_revisions(&fetch),
-            state.supports_safe_rollouts(),
-        )
-    });
-    let (known, records_revisions) = read.await?;
+    let known = api.read(|state| state.known_revisions(&fetch)).await?;
     fetch.known = known;
     let error = match api.store.fetch_secret(&fetch).await? {
         Ok(mut value) => {
-            origin.revision = value.revision.filter(|_| records_revisions);
+            origin.revision = value.revision;
             return Ok(std::mem::take(&mut *value.data));
         }
         Err(error) => error,

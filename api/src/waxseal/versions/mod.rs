@@ -14,7 +14,7 @@ use waxseal_api_types::versions::{
     StoredVersion, Unused, Versions, VersionsRequest,
 };
 use waxseal_cluster::{
-    PayloadId, SAFE_SECRETS_LEVEL, State as ClusterState,
+    PayloadId, State as ClusterState,
     access::Scope,
     objects::{Config, Meta, Secret, Service, SetSecretRollout, Task, command::Op},
     plan::{pending_rejection, rollout_status},
@@ -162,9 +162,6 @@ async fn set_default_rollout(
     let safe = safe.ok_or_else(|| {
         ApiError::bad_request("the safe field is required").hint("specify true or false")
     })?;
-    // An older leader wouldn't know this command.
-    let checked = api.read(|state| state.require_level(SAFE_SECRETS_LEVEL, "a safe rollout"));
-    checked.await?.map_err(ApiError::from)?;
     api.propose(actor, Op::SetSecretRollout(SetSecretRollout { safe }))
         .await?;
     Ok(respond::empty(StatusCode::OK))

@@ -349,8 +349,9 @@ impl Update<'_> {
             digest_key: random_bytes::<32>()?.into(),
         };
         // An older leader would ignore the fields that it doesn't know.
-        let (level, feature) = updated.required_level();
-        state.require_level(level, feature)?;
+        if let Some((level, feature)) = updated.required_level() {
+            state.require_level(level, feature)?;
+        }
         if created.is_empty() && !self.is_import {
             return Ok(Op::ChangeVersions(updated));
         }

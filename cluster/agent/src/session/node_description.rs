@@ -8,7 +8,7 @@ use std::{
 use tokio::sync::watch;
 use waxseal_ca::LiveTls;
 use waxseal_cluster::{
-    FEATURE_LEVEL, VARIABLES_LEVEL, feature_level_plugin, memory_limit_plugin,
+    FEATURE_LEVEL, feature_level_plugin, memory_limit_plugin,
     objects::{
         EngineDescription, GenericResource, HostRoutes, NativePolicy, NodeDescription, NodeTlsInfo,
         Platform, PluginDescription, Resources, generic_resources,
@@ -176,7 +176,6 @@ impl HostFacts {
             PLUGIN_ROOTLESS
         };
         let identities = self.identities.then_some((PLUGIN_TYPE, PLUGIN_IDENTITY));
-        let variables = HAS_LAUNCHER && self.feature_level >= VARIABLES_LEVEL;
         let level = feature_level_plugin(self.feature_level);
         let memory = self.memory_limit.map(memory_limit_plugin);
         let engine = match dockerd {
@@ -194,7 +193,7 @@ impl HostFacts {
             .chain(memory.as_deref().map(|name| (PLUGIN_TYPE, name)))
             .chain([(PLUGIN_TYPE, user)])
             .chain(identities)
-            .chain(variables.then_some((PLUGIN_TYPE, PLUGIN_VARIABLES)))
+            .chain(HAS_LAUNCHER.then_some((PLUGIN_TYPE, PLUGIN_VARIABLES)))
             .chain(sources.iter().map(|name| (PLUGIN_TYPE, name.as_str())))
             .chain(engine)
             .chain(lost)

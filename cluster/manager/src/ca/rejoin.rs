@@ -21,7 +21,7 @@ use waxseal_ca::{
     },
 };
 use waxseal_cluster::{
-    RELEASE_0_4_LEVEL, Refusal,
+    Refusal,
     objects::{GrantReturn, IssuanceState, RequestSource, SignedTrust, command::Op},
     trust::{admission::Call, history, rejoin_view::with_view},
 };
@@ -176,16 +176,13 @@ impl Ca {
     /// Returns the history's last link and a summary, for a node that starts over in this history.
     fn sign_latest_trust(&self) -> Result<SignedTrust, Status> {
         let signed = self.core.read(|state| {
-            let cluster = state.cluster();
-            let cluster = cluster.filter(|cluster| cluster.feature_level >= RELEASE_0_4_LEVEL)?;
-            let last = cluster.trust_history.as_ref()?.links.last()?;
+            let last = state.cluster()?.trust_history.as_ref()?.links.last()?;
             let after = last.number.saturating_sub(1);
             history::sign(state, &[], None, after, self.core.clock.now())
         });
         signed.ok_or_else(|| {
             Status::unavailable(
-                "the cluster isn't ready for nodes that rejoin with a token; make sure that all \
-                 managers run Waxseal 0.4.0 or later, and try again",
+                "the cluster isn't ready for nodes that rejoin with a token; try again",
             )
         })
     }

@@ -4,7 +4,7 @@
 use tokio::sync::OnceCell;
 use tonic::Status;
 use waxseal_cluster::{
-    RELEASE_0_4_LEVEL, State,
+    State,
     objects::{Leadership, StatePosition, command::Op},
     timestamp,
 };
@@ -34,12 +34,8 @@ impl OwnLeadership {
         state.position().filter(|_| self.recorded.initialized())
     }
 
-    /// Records the leadership unless that has been done, or the feature level is too low.
+    /// Records the leadership unless that has been done.
     pub(super) async fn record(&self, core: &Core) -> Result<(), Status> {
-        let level = core.read(|state| state.feature_level());
-        if level < RELEASE_0_4_LEVEL {
-            return Ok(());
-        }
         let propose = async || {
             let id =
                 getrandom::u64().map_err(|_| Status::internal("failed to get random bytes"))?;

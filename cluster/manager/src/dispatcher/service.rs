@@ -173,6 +173,7 @@ impl Dispatcher {
     fn record_advertised(&self, node_id: &str, reported: Option<&AdvertisedAddresses>) {
         let reported = reported.and_then(description::sanitize_addresses);
         let is_news = self.core.read(|state| {
+            // A state that `takeover back` has frozen can stay at a level without this field.
             state.feature_level() >= RELEASE_0_5_LEVEL
                 && (state.node(node_id)).is_some_and(|node| node.advertised != reported)
         });
@@ -369,10 +370,9 @@ impl dispatcher_server::Dispatcher for Dispatcher {
         let node_id = session.node_id.clone();
         // Read this before the state, so that a report that is applied in between isn't missed.
         let unsettled = session.reports.unsettled_tasks();
-        let reports = self.core.read(|state| {
-            let updates = updates.map(|report| state.versions().adapt_report(report));
-            reports::changed_reports(state, &node_id, &unsettled, updates)
-        });
+        let reports = self
+            .core
+            .read(|state| reports::changed_reports(state, &node_id, &unsettled, updates));
         if reports.is_empty() {
             return Ok(Response::new(UpdateTaskStatusResponse {}));
         }

@@ -3,7 +3,7 @@
 
 use tonic::Status;
 use waxseal_cluster::{
-    State, VARIABLES_LEVEL,
+    State,
     objects::{HeldValues, RequireValueCheck, SetUnsavedValues, command::Op},
     trust::admission::Blocker,
 };
@@ -26,11 +26,10 @@ pub(super) async fn check(
     };
     let must_wait = |state: &State| {
         let unsaved = state.unsaved();
-        state.feature_level() >= VARIABLES_LEVEL
-            && (held.is_partial
-                || !unsaved.keeps_tasks_running(node_id, &held.values)
-                || state.enforces_versions()
-                    && held.values.iter().any(|it| unsaved.is_lost(node_id, it)))
+        held.is_partial
+            || !unsaved.keeps_tasks_running(node_id, &held.values)
+            || state.enforces_versions()
+                && held.values.iter().any(|it| unsaved.is_lost(node_id, it))
     };
     if !dispatcher.pending_recoveries.is_empty() && core.read(must_wait) {
         return Err(Status::unavailable(

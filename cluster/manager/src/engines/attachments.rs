@@ -9,7 +9,7 @@ use tokio::time::{sleep, timeout};
 use tonic::{Request, Response, Status};
 use waxseal_async_impl::async_impl;
 use waxseal_cluster::{
-    Lookup, Refusal, TRUST_LEVEL, network_name,
+    Lookup, Refusal, network_name,
     objects::{Actor, AttachContainer, DetachContainer, actor, command::Op},
     random_id,
 };
@@ -118,17 +118,14 @@ impl ResourceAllocator {
     /// that is overtaken on its way to the leader is repeated only if its caller is still waiting.
     async fn attach(&self, mut op: AttachContainer) -> Result<(), ProposeError> {
         for _ in 0..MAX_ATTEMPTS {
-            let (current, has_level) = self.0.read(|state| {
-                let current = state
-                    .replaced_attachments(&op)
-                    .first()
-                    .map(|task| task.id.clone());
-                (current, state.feature_level() >= TRUST_LEVEL)
+            let current = self.0.read(|state| {
+                let replaced = state.replaced_attachments(&op);
+                replaced.first().map(|task| task.id.clone())
             });
             if current.is_some() {
                 sleep(CANCELLATION_WAIT).await;
             }
-            op.replaces = has_level.then(|| current.unwrap_or_default());
+            op.replaces = Some(current.unwrap_or_default());
             match self
                 .propose(op.node_id.clone(), Op::AttachContainer(op.clone()))
                 .await

@@ -14,7 +14,7 @@ use futures::future::join_all;
 use tokio::time::{self, Instant};
 use tokio_util::sync::CancellationToken;
 use waxseal_cluster::{
-    MAX_COMMAND_BYTES, PARTED_LEVEL,
+    MAX_COMMAND_BYTES,
     objects::{NodeObservation, ObserveNodes, command::Op},
     problem::Problem,
 };
@@ -99,10 +99,6 @@ impl Replica {
     /// instead of concluding that they were left behind.
     async fn record_parted(&self, core: &Core) {
         self.load_parted(core);
-        let is_known = core.read(|state| state.feature_level() >= PARTED_LEVEL);
-        if !is_known {
-            return;
-        }
         let unrecorded = self.conditions.unrecorded();
         if unrecorded.is_empty() || !self.is_leader() {
             return;

@@ -4,7 +4,7 @@
 use std::{sync::Arc, time::Duration};
 
 use waxseal_cluster::{
-    Change, NETWORKS_LEVEL, State,
+    Change, State,
     objects::{NetworkKey, NetworkKeys, StartNetworks, command::Op},
     plan::{is_key_rotation_due, key_rotation, new_ingress},
     random_id,
@@ -53,9 +53,9 @@ enum Due {
 }
 
 fn due(state: &State, now: time::OffsetDateTime) -> Due {
-    let can_start = state.cluster().is_some_and(|cluster| {
-        cluster.network_keys.is_none() && cluster.feature_level >= NETWORKS_LEVEL
-    });
+    let can_start = state
+        .cluster()
+        .is_some_and(|cluster| cluster.network_keys.is_none());
     if can_start {
         Due::Start
     } else if is_key_rotation_due(state, now) {

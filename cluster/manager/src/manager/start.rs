@@ -8,7 +8,7 @@ use tokio::{net::TcpListener, sync::watch};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use waxseal_autolock::scrub::scrub_registers;
 use waxseal_cluster::{
-    NETWORKS_LEVEL, PayloadCipher, State,
+    PayloadCipher, State,
     objects::{
         Bootstrap, Cluster, Node, NodeObservation, NodeRole, ObserveNodes, UpdateCluster,
         command::Op, recovery::Cause,
@@ -295,9 +295,7 @@ impl Manager {
     /// Waits for a new cluster's ingress network, because a stack that publishes ports may be
     /// deployed right away. If this times out, only services that publish ports are rejected.
     async fn wait_for_networks(&self) {
-        let is_due = |cluster: &Cluster| {
-            cluster.feature_level >= NETWORKS_LEVEL && cluster.network_keys.is_none()
-        };
+        let is_due = |cluster: &Cluster| cluster.network_keys.is_none();
         let waiting = async {
             while self
                 .core

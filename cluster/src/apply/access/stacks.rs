@@ -16,11 +16,8 @@ use crate::{
     },
     plan::Preview,
     plan::parse_constraints,
+    state::meta::{Stamp, version_of},
     state::sources::keys_in_stack,
-    state::{
-        feature_level::REQUESTS_LEVEL,
-        meta::{Stamp, version_of},
-    },
     timestamp,
 };
 
@@ -34,7 +31,7 @@ impl State {
     /// Returns a [`Refusal`] if the stack's name or one of its grants is invalid.
     pub fn review_confinement(&self, confinement: &Confinement) -> Result<Review, Refusal> {
         let (new, mut review) = self.check_confinement(confinement)?;
-        // Older managers don't check this, so it must not affect how the command is applied.
+        // Stored commands weren't checked for this, so it must not affect how they are applied.
         if self.confinement(&new.stack).is_none() {
             let ambiguous = self.rules().ambiguous_retained_values(&new.stack);
             review.violations.extend(ambiguous);
@@ -73,8 +70,7 @@ impl State {
     /// Describes what changes if a stack is released.
     ///
     /// # Errors
-    /// Returns a [`Refusal`] if the stack isn't confined, or if older managers would resume the
-    /// refreshes of a secret that the stack may not read.
+    /// Returns a [`Refusal`] if the stack isn't confined.
     pub fn preview_release(&self, stack: &str, now: OffsetDateTime) -> Result<Preview, Refusal> {
         let (mut after, op) = (
             self.clone(),
@@ -83,14 +79,6 @@ impl State {
             },
         );
         after.release_stack(&op, &self.next_stamp(now))?;
-        for (secret, origin) in after.secrets_with_origin() {
-            let name = secret_name(secret);
-            if self.check_origin(name, origin).is_err() && after.check_origin(name, origin).is_ok()
-            {
-                let what = format!("releasing a stack that may not refresh its secret {name}");
-                self.require_level(REQUESTS_LEVEL, &what)?;
-            }
-        }
         Ok(Preview::new(self, &after, &stack.to_ascii_lowercase(), now))
     }
 

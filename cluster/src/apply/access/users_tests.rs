@@ -139,7 +139,6 @@ fn users_need_the_feature_level() {
     state.set_cluster(cluster);
     let bob = create("u2", "bob", Role::Admin, &[]);
     for op in [start(), rotate(), bob, revoke(None), remove("u1")] {
-        assert!(op.required_level().is_some());
         rejects(&mut state, op, "requires feature level");
     }
 }

@@ -129,7 +129,7 @@ impl State {
     }
 
     /// Returns true if `issuer` is the digest of the current signing key. An empty digest, which
-    /// older managers send, is also accepted.
+    /// older logs contain, is also accepted.
     fn is_current_issuer(&self, issuer: &[u8]) -> bool {
         let signing = self.cluster.as_deref().map(signing_certificate);
         let key = signing.and_then(PublicKeyDigest::of_certificate_pem);

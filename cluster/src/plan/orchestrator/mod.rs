@@ -43,7 +43,7 @@ use super::{
     versions,
 };
 use crate::{
-    RELEASE_0_4_LEVEL, State, Watchlist, is_final, is_outdated,
+    State, Watchlist, is_final, is_outdated,
     objects::{
         Node, Service, Task, TaskChange, TaskOrigin, TaskState,
         command::Op,
@@ -282,9 +282,7 @@ fn add_task(
     if !at_once && slot.blocked_until(view, None) != Blocked::No {
         task.desired_state = TaskState::Ready as i32;
     }
-    if view.state.feature_level() >= RELEASE_0_4_LEVEL {
-        task.set_origin(origin);
-    }
+    task.set_origin(origin);
     versions::inherit(view.state, service, &slot.tasks, &mut task);
     succession::inherit(view, service, slot, &mut task);
     if !at_once && fallback::previous_task(view, service, slot, &task).is_some() && !is_job(service)

@@ -119,9 +119,8 @@ impl<'a> Rollout<'a> {
     fn is_failure(&self, task: &Task) -> bool {
         let (view, service) = (self.view, self.service);
         // Rolling back a secret resolves a failure, unless the new spec may have caused the failure.
-        let is_new_spec = (service.update_status.as_ref())
-            .is_some_and(|status| !status.versions_only)
-            && view.state.records_version_history();
+        let is_new_spec =
+            (service.update_status.as_ref()).is_some_and(|status| !status.versions_only);
         self.monitors(task)
             && exited_on_its_own(task)
             && (has_failed(task) || task.origin() == TaskOrigin::Update)

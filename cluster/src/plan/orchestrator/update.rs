@@ -124,9 +124,7 @@ fn is_restored(rollout: &Rollout<'_>, slot: &SlotState<'_>) -> bool {
         }
         SlotState::Due { .. } | SlotState::Held { .. } => return false,
     };
-    // Without a recorded origin, the new task's failure would pause the rollback.
-    let is_down = view.state.records_evidence()
-        && (has_failed(last) || observed_state(last) != TaskState::Complete);
+    let is_down = has_failed(last) || observed_state(last) != TaskState::Complete;
     rollout.is_rollback && created_at(last) < rollout.started_at && (is_outdated || is_down)
 }
 
@@ -341,7 +339,7 @@ fn act_on_failure(
         FailureAction::Rollback
             if service.previous_spec.is_none()
                 || service.previous_spec == service.spec
-                || versions::caused_update(view.state, service, failed) =>
+                || versions::is_versions_update(service) =>
         {
             (paused, what("update paused"))
         }

@@ -62,7 +62,7 @@ impl Attempt<'_> {
     }
 
     pub(super) fn change(&self) -> Option<ReceivedChange> {
-        last_received_change(self.view.state, self.task, self.object.id)
+        last_received_change(self.task, self.object.id)
     }
 
     /// Returns when the version arrived, or `None` if the task started with it.

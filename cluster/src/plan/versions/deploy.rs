@@ -280,7 +280,7 @@ impl<'a> ServiceView<'a> {
             return false;
         }
         if observed_state(task) != TaskState::Running {
-            return last_received_change(self.state, task, object.id)
+            return last_received_change(task, object.id)
                 .is_some_and(|change| change.previous != history.current);
         }
         match delivery_state(self.state, task, object) {

@@ -187,7 +187,6 @@ impl<'a> Attempt<'a> {
 
     pub(super) fn can_be_rejected(&self) -> bool {
         !self.version.is_rejected()
-            && (self.is_latest() || self.view.state.records_version_history())
     }
 
     /// Returns the versions that were created together with this one, either by a safe update or as

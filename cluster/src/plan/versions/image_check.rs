@@ -1,8 +1,8 @@
 //! Decides which tasks a rollout can't judge until the leader has looked up their images.
 //!
 //! A safe rollout watches a task for as long as its health check can take to fail. Stock engines
-//! and workers from earlier releases don't report that check, and the image can define any part of
-//! it. Monitoring therefore doesn't end until the result of a lookup is stored in the task.
+//! don't report that check, and the image can define any part of it. Monitoring therefore doesn't
+//! end until the result of a lookup is stored in the task.
 
 use time::OffsetDateTime;
 
@@ -70,7 +70,7 @@ impl<'a> ServiceView<'a> {
     /// determine the monitoring period.
     fn needs_image_check(&self, task: &Task, object: PayloadId<'_>) -> bool {
         let is_watched = |version: &VersionRecord| {
-            let change = || last_received_change(self.state, task, object.id);
+            let change = || last_received_change(task, object.id);
             self.waits_for_health(object, version)
                 && (self.is_on_trial(object, version)
                     || change().is_some_and(|change| change.previous != version.number))

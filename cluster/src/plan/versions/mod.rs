@@ -44,7 +44,7 @@ pub(super) use self::{
     deploy::deploy_settles_at,
     failure::awaits_verdict,
     retry::awaits_retry,
-    succession::{caused_update, inherit, is_excused, is_retried},
+    succession::{inherit, is_excused, is_retried, is_versions_update},
     trial::{MAX_RESTART_WAIT, tasks_awaiting_trial},
 };
 use super::{
@@ -129,10 +129,8 @@ pub fn plan_versions_due(
     let (mut busy, mut in_progress) = (BTreeSet::new(), BTreeSet::new());
     for view in &views {
         let before = (plan.ops.len(), plan.lookups.len());
-        if state.supports_safe_rollouts() {
-            let is_urgent = |task: &Task| view.is_lookup_urgent(task, now);
-            plan_image_lookups(state, view.service, is_urgent, &mut plan);
-        }
+        let is_urgent = |task: &Task| view.is_lookup_urgent(task, now);
+        plan_image_lookups(state, view.service, is_urgent, &mut plan);
         if !is_settled(state, view.service) || before != (plan.ops.len(), plan.lookups.len()) {
             busy.insert(&view.service.id);
             in_progress.extend(view.live_tasks().flat_map(objects_of));

@@ -80,7 +80,7 @@ fn inherited_versions(view: &ServiceView<'_>, old: &Task, new: &Task) -> Option<
             || (view.attempt(old, object)).is_some_and(|attempt| {
                 attempt.version.is_rejected() || attempt.evidence() == Evidence::Deferred
             });
-        let earlier = last_received_change(state, old, object.id).filter(|_| is_unproven);
+        let earlier = last_received_change(old, object.id).filter(|_| is_unproven);
         (
             object.id,
             earlier.map_or(held_version(old, object.id), |change| change.previous),
@@ -151,16 +151,9 @@ pub fn held_withdrawn_version(state: &State, task: &Task) -> bool {
     })
 }
 
-/// Returns true if a task failed in an update that only secret or config changes triggered.
-pub(crate) fn caused_update(state: &State, service: &Service, failed: &Task) -> bool {
-    if state.records_version_history() {
-        return (service.update_status.as_ref()).is_some_and(|status| status.versions_only);
-    }
-    state.tasks_of_service(&service.id).any(|other| {
-        (other.slot, &other.spec) == (failed.slot, &failed.spec)
-            && objects_of(failed)
-                .any(|object| held_version(other, object.id) != held_version(failed, object.id))
-    })
+/// Returns true if only secret or config changes triggered a service's latest update.
+pub(crate) fn is_versions_update(service: &Service) -> bool {
+    (service.update_status.as_ref()).is_some_and(|status| status.versions_only)
 }
 
 /// Returns true if a failure must not pause an update. Either the update delivers a value whose
@@ -180,7 +173,7 @@ pub(crate) fn is_excused(state: &State, service: &Service, failed: &Task) -> boo
             && (attempt.is_on_trial() || has_recovered());
         attempt.version.is_safe() && (is_lost || !attempt.worked_before())
     };
-    caused_update(state, service, failed)
+    is_versions_update(service)
         && (changes().next().is_some() && is_urgent
             || view.has_urgent_replacement()
             || view.attempts(failed).any(is_inconclusive))

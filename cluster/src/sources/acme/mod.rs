@@ -199,7 +199,7 @@ impl State {
     /// secret comes from an ACME source.
     pub fn version_before_unread(&self, task: &Task, object: PayloadId<'_>) -> Option<u64> {
         self.issued_certificate(self.secret(object.id)?)?;
-        let change = last_received_change(self, task, object.id)?;
+        let change = last_received_change(task, object.id)?;
         let is_unread = self.versions().read_state(task, object.id) == ReadState::Unread;
         // A task that has never opened the file doesn't use any version.
         let is_unread = is_unread && awaited_read(task, object.id).is_none_or(|it| it.is_required);

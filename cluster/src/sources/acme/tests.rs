@@ -165,7 +165,7 @@ fn a_confined_stack_gets_only_names_in_its_domains() {
 }
 
 #[test]
-fn older_managers_never_see_an_acme_command() {
+fn a_replay_rejects_acme_commands_below_their_level() {
     let mut state = cluster();
     state.set_cluster(Cluster {
         feature_level: 16,
@@ -177,7 +177,6 @@ fn older_managers_never_see_an_acme_command() {
             order: Some(Default::default()),
         }),
     ] {
-        assert_eq!(op.required_level().unwrap().0, 17);
         assert!(run(&mut state, op).is_err());
     }
 }

@@ -150,7 +150,6 @@ pub fn plan_rotation(state: &State, compromised: bool) -> RotationPlan {
 /// # Errors
 /// Returns [`Refusal::Precondition`], which names the manager.
 pub fn check_rotation(state: &State, compromised: bool) -> Result<(), Refusal> {
-    state.require_level(RELEASE_0_4_LEVEL, "replacing all keys")?;
     for node in state.nodes().filter(|node| is_manager(node)) {
         let problem = if desired_role(node) != NodeRole::Manager {
             "is being demoted; wait for the demotion, which `waxseal status` shows"

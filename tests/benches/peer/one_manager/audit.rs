@@ -1,25 +1,19 @@
-//! Measures what authorization and the audit log cost, and how fast a large log can be searched.
-//!
-//! The audit log can't be turned off, so the baseline is a cluster at the previous feature level.
-//! Only `waxseal-fault` can be held there, so both sides run that binary.
+//! Measures what authorization costs, and how fast a large audit log can be searched.
 
 use anyhow::{Context, Result, ensure};
 use serde_json::json;
-use waxseal_cluster::ACCESS_LEVEL;
-use waxseal_tests::{DaemonOptions, Scene, fault::LEVEL_VARIABLE};
+use waxseal_tests::{DaemonOptions, Scene};
 
 use crate::{
     clients::http,
     measure::{measure, memory_kib, size},
     one_manager::secrets::{Creations, Gets},
-    report::{self, Pairs, millis},
-    servers::server::{Server, Side, order},
+    report::millis,
+    servers::server::{Server, Side},
 };
 
 /// Number of records to search, unless `WAXSEAL_AUDIT_RECORDS` is set.
 const RECORDS: usize = 1_000_000;
-/// Number of connections, and secrets per run.
-const CREATIONS: [(usize, usize); 2] = [(1, 1_500), (64, 20_000)];
 /// Number of reads per run when measuring authorization.
 const READS: usize = 20_000;
 /// Number of secrets that one request prunes. Each adds a record without growing the state.
@@ -27,44 +21,8 @@ const BATCH: usize = 500;
 
 pub(crate) fn audit(scene: &Scene, rounds: usize) -> Result<()> {
     let records = size("WAXSEAL_AUDIT_RECORDS", RECORDS)?;
-    writes(scene, rounds, records)?;
     authorization(scene, rounds)?;
     queries(scene, records)
-}
-
-fn writes(scene: &Scene, rounds: usize, max_count: usize) -> Result<()> {
-    let start = |level: u32| {
-        let options = DaemonOptions {
-            faults: true,
-            wrapper: vec!["env".to_owned(), format!("{LEVEL_VARIABLE}={level}")],
-            ..DaemonOptions::default()
-        };
-        let server = Server::boot(scene, Side::Ours, &format!("level{level}"), &options)?;
-        server.found(false)?;
-        let has_log = server.engine.get("/waxseal/v1/audit").is_ok();
-        ensure!(has_log == (level == ACCESS_LEVEL), "level {level}");
-        Ok(server)
-    };
-    let (on, off) = (start(ACCESS_LEVEL)?, start(ACCESS_LEVEL - 1)?);
-    let mut first = 0;
-    for (connections, count) in CREATIONS {
-        let count = count.min(max_count);
-        let mut pairs = Pairs::of(["audit on", "audit off"]);
-        for side in (0..rounds).flat_map(order) {
-            let (server, runs) = match side {
-                Side::Ours => (&on, &mut pairs.ours),
-                Side::Stock => (&off, &mut pairs.other),
-            };
-            let (creations, socket) = (Creations::from(first)?, server.engine.socket());
-            runs.push(measure(&[server], || {
-                http::run(socket, connections, count, creations)
-            })?);
-            first += count;
-        }
-        let title = format!("create secrets, {connections} connections");
-        report::rates(&title, &pairs, Some(0.9));
-    }
-    Ok(())
 }
 
 /// Compares the same read on the main socket and on a deployer's socket, where each request needs a

@@ -10,10 +10,7 @@ use waxseal_ca::NodeKey;
 use waxseal_cluster::{
     Refusal, chain_text,
     objects::{ConfirmMachine, EnrolMachine, MachineRecord, command::Op},
-    trust::{
-        peer_unlock::{self, EnrollmentStep, OwnEnrollment},
-        unlock_key,
-    },
+    trust::peer_unlock::{self, EnrollmentStep, OwnEnrollment},
 };
 use waxseal_manager::{Manager, ProposeError, component};
 
@@ -93,12 +90,8 @@ impl LocalManager {
                 return RETRY_INTERVAL;
             }
         }
-        let interval = manager.read(|state| {
-            state
-                .cluster()
-                .filter(|cluster| unlock_key::is_tracked(cluster))?;
-            peer_unlock::policy(state).map(peer_unlock::confirmation_interval)
-        });
+        let interval = manager
+            .read(|state| peer_unlock::policy(state).map(peer_unlock::confirmation_interval));
         interval
             .zip(*times)
             .map_or(CHECK_INTERVAL, |(interval, times)| {
@@ -187,12 +180,10 @@ impl LocalManager {
             hardware: hardware(),
             ..MachineRecord::default()
         };
-        let is_tracked =
-            manager.read(|state| state.cluster().is_some_and(|it| unlock_key::is_tracked(it)));
         let op = Op::EnrolMachine(EnrolMachine {
             node_id: node.node_id.clone(),
             machine: Some(machine),
-            key_epoch: if is_tracked { epoch } else { 0 },
+            key_epoch: epoch,
         });
         // The proposal may still commit after a timeout, so keep both sealed copies on failure.
         propose_unlock_op(manager, op).await?;

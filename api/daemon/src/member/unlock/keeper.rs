@@ -11,7 +11,6 @@ use tokio::time::timeout;
 use waxseal_autolock::{UnlockKey, unlock::key_change::UnlockState};
 use waxseal_cluster::problem::{Cause, UnlockFailure};
 use waxseal_cluster::{
-    TRUST_LEVEL,
     objects::{ConfirmUnlockKey, command::Op},
     trust::unlock_key::{self, Pending},
 };
@@ -238,18 +237,16 @@ impl LocalManager {
             return Ok(());
         };
         let mut methods = self.unlock_settings().methods();
-        let is_unsaved = held.key.is_some()
+        let save_failed = held.key.is_some()
             && methods.any(|method| self.stores.unsaved.lock().contains(&method));
         let due = manager.read(|state| {
             let node = state.node(&node_id)?;
-            let save_failed = is_unsaved && state.cluster()?.feature_level >= TRUST_LEVEL;
             let cluster = cluster_unlock_state(state)?;
-            let is_due = unlock_key::is_tracked(state.cluster()?)
-                && cluster.key == held.key
+            let is_due = cluster.key == held.key
                 && (node.unlock_key_epoch, node.unlock_key_unsaved) != (cluster.epoch, save_failed);
-            is_due.then_some((cluster.epoch, save_failed))
+            is_due.then_some(cluster.epoch)
         });
-        let Some((epoch, save_failed)) = due else {
+        let Some(epoch) = due else {
             return Ok(());
         };
         let op = Op::ConfirmUnlockKey(ConfirmUnlockKey {

@@ -2,10 +2,7 @@
 
 use tonic::{Request, Status};
 use waxseal_ca::{NodeIdentity, Role};
-use waxseal_cluster::trust::{
-    admission::{self},
-    history,
-};
+use waxseal_cluster::trust::{admission, history};
 use waxseal_raft::RaftId;
 use waxseal_wire::{
     Peer, Reason,

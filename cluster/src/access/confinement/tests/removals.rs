@@ -289,12 +289,6 @@ fn a_revoked_source_stays_revoked_after_a_release_until_it_is_granted_again() {
     let mut state = with_sources();
     let op = set_source_grant(&state, "shop", true);
     run(&mut state, op).unwrap();
-    let mut old = state.clone();
-    set_level(&mut old, 13);
-    let error = old.preview_release("shop", NOW).unwrap_err().to_string();
-    assert!(error.contains("shop_key"), "{error}");
-    old.preview_release("bank", NOW).unwrap();
-
     let reads = ("secret shop_key".to_owned(), "read as shop".to_owned());
     run(&mut state, release("shop")).unwrap();
     assert!(!access(&state).contains(&reads));

@@ -527,16 +527,4 @@ fn nothing_new_is_stored_below_feature_level_17() {
     assert!(rejected.rejection.is_none() && rejected.failed_task().is_some());
     let mut orders = state.tasks().filter_map(|task| task.contents.as_ref());
     assert!(orders.all(|versions| versions.failures.is_none()));
-    let changes = vec![VersionChange {
-        object_id: "pw".into(),
-        change: Some(Change::Data("new".into())),
-        replace: true,
-        ..VersionChange::default()
-    }];
-    let digest_key = Vec::new();
-    let op = Op::ChangeVersions(ChangeVersions {
-        changes,
-        digest_key,
-    });
-    assert_eq!(op.required_level().unwrap().0, 17);
 }

@@ -52,6 +52,8 @@ const NOT_SIMULATED: &[Code] = &[
     Code::UserApiOff,
     // This needs a gigabyte of audit records.
     Code::AuditLogShort,
+    // Only earlier releases report this.
+    Code::PeerUnlockNeedsUpgrade,
     // This needs a peer from a later release.
     Code::Unknown,
 ];

@@ -4,7 +4,6 @@ use std::{fs, os::unix::fs::PermissionsExt, thread::sleep, time::Duration};
 
 use anyhow::{Result, ensure};
 use serde_json::json;
-use waxseal_cluster::UNLOCK_LEVEL;
 use waxseal_simulation::{Node, simulate};
 
 use super::{Code, Critical, Doctor, Notice, Warning};
@@ -219,25 +218,5 @@ fn the_unlock_check_predicts_a_restart() -> Result<()> {
         node.reaches("locked")?;
         ensure!(node.cli.run(&CHECK)?.code == 4);
         Ok(())
-    })
-}
-
-#[test]
-fn peer_unlock_asks_for_an_upgrade() -> Result<()> {
-    simulate(|| {
-        let mut node = Node::prepare("node");
-        node.feature_level = Some(UNLOCK_LEVEL);
-        node.up()?;
-        node.init(&["--autolock"])?;
-        node.cli.ok_line("unlock-key peers --enable")?;
-        let (doctor, key) = (Doctor::on(&node), node.unlock_key()?);
-        let step = "upgrade all managers, and then rotate the unlock key";
-        let found = doctor.finds(Code::PeerUnlockNeedsUpgrade, Warning, "cluster", step)?;
-        node.feature_level = None;
-        node.restart()?;
-        node.reaches("locked")?;
-        node.unlock(&key)?;
-        node.cli.ok_line("unlock-key --rotate")?;
-        found.clears()
     })
 }
