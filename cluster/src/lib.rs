@@ -71,11 +71,8 @@ pub use state::{
     credentials::MAX_REGISTRY_AUTH_BYTES,
     defaults::{NewCluster, default_cluster_spec, new_cluster},
     feature_level::{
-        ACCESS_LEVEL, FEATURE_LEVEL, GENERIC_LEVEL, IDENTITY_LEVEL, ISSUERS_LEVEL, NETWORKS_LEVEL,
-        PARTED_LEVEL, RECORDS_LEVEL, RELEASE_0_4_LEVEL, RELEASE_0_5_LEVEL, RELEASE_0_6_LEVEL,
-        ROOTS_LEVEL, ROTATION_LEVEL, SAFE_SECRETS_LEVEL, SERVICES_LEVEL, SOURCES_LEVEL,
-        TEMPLATES_LEVEL, TRUST_LEVEL, UNLOCK_LEVEL, VARIABLES_LEVEL, feature_level_plugin,
-        is_waxseal_node, reported_feature_level, runs_containers,
+        FEATURE_LEVEL, RELEASE_0_5_LEVEL, RELEASE_0_6_LEVEL, feature_level_plugin, is_waxseal_node,
+        reported_feature_level, runs_containers,
     },
     format::{
         codec::{

@@ -1,11 +1,12 @@
 //! Determines a client's role and stacks from its credential.
 
 use crate::{
-    ACCESS_LEVEL, CertificateStatus, Refusal, State,
+    CertificateStatus, Refusal, State,
     access::Scope,
     date_time,
     objects::{ApiClient, Role, UserCredential, api_client::Credential},
     shell_word,
+    state::replay_levels::ACCESS_LEVEL,
 };
 
 /// What a client may do.

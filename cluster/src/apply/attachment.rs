@@ -17,8 +17,8 @@ use crate::{
         State,
         address_book::subnet::{subnets, without_prefix},
         change::Change,
-        feature_level::{ATTACHMENTS_LEVEL, TRUST_LEVEL},
         meta::Stamp,
+        replay_levels::{ATTACHMENTS_LEVEL, TRUST_LEVEL},
     },
 };
 

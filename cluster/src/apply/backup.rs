@@ -5,9 +5,7 @@ use crate::{
     Refusal,
     objects::{Cluster, RecordBackup, StoredBackup},
     state::{
-        State,
-        feature_level::{LAST_BACKUP_LEVEL, RELEASE_0_6_LEVEL},
-        meta::Stamp,
+        State, feature_level::RELEASE_0_6_LEVEL, meta::Stamp, replay_levels::LAST_BACKUP_LEVEL,
     },
 };
 

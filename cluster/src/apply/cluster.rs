@@ -2,12 +2,14 @@
 
 use super::effect::Effect;
 use crate::{
-    MAX_PAST_ROOTS, RELEASE_0_4_LEVEL, RELEASE_0_6_LEVEL, Refusal,
+    MAX_PAST_ROOTS, RELEASE_0_6_LEVEL, Refusal,
     objects::{Bootstrap, Cluster, NodeRole, SetNativeLimit, UpdateCluster},
     state::{
         State,
-        feature_level::{ENGINES_LEVEL, SAFE_SECRETS_LEVEL, SOURCES_LEVEL, SPEC_CHANGES_LEVEL},
         meta::{Stamp, check_version_if_given},
+        replay_levels::{
+            ENGINES_LEVEL, RELEASE_0_4_LEVEL, SAFE_SECRETS_LEVEL, SOURCES_LEVEL, SPEC_CHANGES_LEVEL,
+        },
     },
     trust::{floor, history, unlock_key},
 };

@@ -16,8 +16,9 @@ use crate::{
     plan::parse_constraints,
     state::{
         State,
-        feature_level::{ENGINES_LEVEL, FULL_ADOPTION_LEVEL, is_waxseal_node},
+        feature_level::is_waxseal_node,
         meta::Stamp,
+        replay_levels::{ENGINES_LEVEL, FULL_ADOPTION_LEVEL},
     },
 };
 

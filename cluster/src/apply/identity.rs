@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use crate::{
-    IDENTITY_LEVEL, Refusal, State,
+    Refusal, State,
     apply::effect::Effect,
     objects::{RenewIdentities, SetIdentityAuthority},
-    state::meta::Stamp,
+    state::{meta::Stamp, replay_levels::IDENTITY_LEVEL},
 };
 
 impl State {

@@ -15,8 +15,9 @@ use crate::{
     state::{
         State,
         change::Change,
-        feature_level::{NETWORKS_LEVEL, RELEASE_0_6_LEVEL, RETIRED_KEYS_LEVEL, SUBNET_SIZE_LEVEL},
+        feature_level::RELEASE_0_6_LEVEL,
         meta::Stamp,
+        replay_levels::{NETWORKS_LEVEL, RETIRED_KEYS_LEVEL, SUBNET_SIZE_LEVEL},
     },
     validate::validate_network_spec,
 };

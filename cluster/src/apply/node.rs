@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::effect::Effect;
 use crate::{
-    RELEASE_0_4_LEVEL, RELEASE_0_5_LEVEL, RELEASE_0_6_LEVEL, Refusal,
+    RELEASE_0_5_LEVEL, RELEASE_0_6_LEVEL, Refusal,
     objects::{
         Ban, CertificateInUse, CreateNode, Node, NodeObservation, NodeRole, NodeState, NodeStatus,
         ObserveNodes, RemoveNode, Task, TaskState, TaskStatus, UpdateNode,
@@ -18,8 +18,9 @@ use crate::{
     state::{
         State,
         change::Change,
-        feature_level::{ROTATION_LEVEL, is_waxseal_node, reported_feature_level, runs_containers},
+        feature_level::{is_waxseal_node, reported_feature_level, runs_containers},
         meta::{Stamp, check_version_if_given},
+        replay_levels::{RELEASE_0_4_LEVEL, ROTATION_LEVEL},
     },
 };
 

@@ -7,11 +7,15 @@ use prost_types::Timestamp;
 
 use super::effect::Effect;
 use crate::{
-    Change, Refusal, VARIABLES_LEVEL,
+    Change, Refusal,
     objects::{
         Cluster, Recovery, RequireValueCheck, SetRecovery, recovery::Cause, timestamps::later,
     },
-    state::{State, feature_level::AUDIT_DETAILS_LEVEL, meta::Stamp},
+    state::{
+        State,
+        meta::Stamp,
+        replay_levels::{AUDIT_DETAILS_LEVEL, VARIABLES_LEVEL},
+    },
 };
 
 impl State {

@@ -12,7 +12,7 @@ use waxseal_ca::authority::rotation::NewRoot;
 
 use super::effect::Effect;
 use crate::{
-    Refusal, SigningCa, TRUST_LEVEL, is_waxseal_node,
+    Refusal, SigningCa, is_waxseal_node,
     objects::{
         ApproveRestored, Availability, Cluster, JoinTokens, KeyRotation, Node, NodeRole, NodeState,
         NodeStatus, Restoration, RestoredNode, RootCa, SetUnsavedValues, StoredBackup,
@@ -21,7 +21,7 @@ use crate::{
         nodes::{is_manager, is_uncertified},
     },
     reported_feature_level,
-    state::{State, meta::Stamp},
+    state::{State, meta::Stamp, replay_levels::TRUST_LEVEL},
     trust::{
         ca_change::is_signer_leaked,
         change_policy::{RotationOptions, clear_deadline},

@@ -12,8 +12,8 @@ use crate::{
     },
     state::{
         State,
-        feature_level::{GENERIC_LEVEL, NETWORKS_LEVEL, RELEASE_0_4_LEVEL, SERVICES_LEVEL},
         meta::{Stamp, check_version_if_given},
+        replay_levels::{GENERIC_LEVEL, NETWORKS_LEVEL, RELEASE_0_4_LEVEL, SERVICES_LEVEL},
     },
 };
 

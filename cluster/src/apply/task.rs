@@ -12,8 +12,8 @@ use crate::{
     state::{
         State,
         change::Change,
-        feature_level::{SERVICES_LEVEL, VERSIONS_LEVEL},
         meta::{Stamp, version_of},
+        replay_levels::{SERVICES_LEVEL, VERSIONS_LEVEL},
     },
 };
 

@@ -15,8 +15,8 @@ use crate::{
     state::{
         State,
         change::Change,
-        feature_level::{RELEASE_0_4_LEVEL, TRUST_LEVEL, UNLOCK_LEVEL, UNLOCK_ROTATION_LEVEL},
         meta::Stamp,
+        replay_levels::{RELEASE_0_4_LEVEL, TRUST_LEVEL, UNLOCK_LEVEL, UNLOCK_ROTATION_LEVEL},
     },
     trust::{
         peer_unlock::{self, MAX_ABSENCE, MAX_NETWORKS, MAX_PER_DAY, recent_unlocks},

@@ -25,8 +25,8 @@ use crate::{
         VersionHistory, command::Op, give_back::Step, names, version_change::Change as Wanted,
     },
     state::{
-        audit::repeats::Delivery,
-        feature_level::{AUDIT_DETAILS_LEVEL, RELEASE_0_5_LEVEL},
+        audit::repeats::Delivery, feature_level::RELEASE_0_5_LEVEL,
+        replay_levels::AUDIT_DETAILS_LEVEL,
     },
     trust::{removal::LostTokens, unlock_key},
 };

@@ -10,13 +10,13 @@ use waxseal_ca::BundleDigest;
 
 use super::{line::Fields, service_details::service};
 use crate::{
-    RELEASE_0_4_LEVEL, State,
+    State,
     objects::{
         Annotations, Cluster, ExternalCa, IdentityAuthority, NetworkSpec, NodeSpec,
         PeerUnlockPolicy, SecretOrigin, SecretSource, ServiceSpec, VersionChange, command::Op,
         give_back::Step, secret_origin::From as Origin, version_change::Change,
     },
-    state::feature_level::AUDIT_DETAILS_LEVEL,
+    state::replay_levels::{AUDIT_DETAILS_LEVEL, RELEASE_0_4_LEVEL},
     trust::external_ca::url_without_credentials,
 };
 

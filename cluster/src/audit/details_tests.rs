@@ -9,7 +9,7 @@ use super::{Entries, start_command};
 use crate::{
     State,
     objects::{command::Op, give_back::Step, recovery::Cause, version_change::Change, *},
-    state::feature_level::AUDIT_DETAILS_LEVEL,
+    state::replay_levels::AUDIT_DETAILS_LEVEL,
     testing::*,
 };
 

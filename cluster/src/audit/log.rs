@@ -9,12 +9,15 @@ use super::{
     segment::CHUNK_OVERHEAD,
 };
 use crate::{
-    ACCESS_LEVEL, RELEASE_0_4_LEVEL, Refusal, State,
+    Refusal, State,
     objects::{
         Actor, StartAudit, actor::Who, api_client::Credential, command::Op, names,
         timestamps::micros,
     },
-    state::audit::repeats::{Delivery, Repeats},
+    state::{
+        audit::repeats::{Delivery, Repeats},
+        replay_levels::{ACCESS_LEVEL, RELEASE_0_4_LEVEL},
+    },
 };
 
 /// Number of segments to keep. Together they take 1 GiB and hold about three million records.

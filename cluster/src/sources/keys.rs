@@ -9,9 +9,9 @@ use waxseal_secrets::Kind;
 use zeroize::Zeroizing;
 
 use crate::{
-    Refusal, SOURCES_LEVEL, State,
+    Refusal, State,
     objects::{JwtSigningKey, SealingKey, SecretKeys, SetSecretKeys, Takeover, command::Op},
-    state::secrecy::wiped::wipe,
+    state::{replay_levels::SOURCES_LEVEL, secrecy::wiped::wipe},
     timestamp,
 };
 

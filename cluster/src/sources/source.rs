@@ -7,13 +7,14 @@ use super::{
     origin::{GENERATE_DRIVER, is_plain_path},
 };
 use crate::{
-    Refusal, SOURCES_LEVEL, State,
+    Refusal, State,
     access::{check_stack_name, owner_of},
     objects::{
         Node, SecretOrigin, SecretSource, SourceGrant, SourcedValue,
         nodes::{PLUGIN_TYPE, has_plugin, is_manager},
     },
     shell_word,
+    state::replay_levels::SOURCES_LEVEL,
 };
 
 /// How often a source's secrets are read again, unless it sets another interval.

@@ -437,7 +437,7 @@ fn an_import_applies_completely_or_not_at_all() {
 fn nothing_is_stored_below_the_feature_level() {
     let mut state = bootstrapped();
     let mut old = crate::objects::Cluster::clone(state.cluster().unwrap());
-    old.feature_level = crate::SOURCES_LEVEL - 1;
+    old.feature_level = crate::state::replay_levels::SOURCES_LEVEL - 1;
     state.set_cluster(old);
     for op in [
         set_source(&state, &[]),

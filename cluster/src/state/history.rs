@@ -13,8 +13,9 @@ use crate::{
         version_record::Rollout,
     },
     state::{
-        feature_level::{RELEASE_0_4_LEVEL, RELEASE_0_6_LEVEL, VERSION_HISTORY_LEVEL},
+        feature_level::RELEASE_0_6_LEVEL,
         meta::Stamp,
+        replay_levels::{RELEASE_0_4_LEVEL, VERSION_HISTORY_LEVEL},
     },
 };
 

@@ -8,7 +8,7 @@ use waxseal_secrets::Kind;
 use crate::{
     PayloadId,
     objects::{LastUse, Service, Task, names, references},
-    state::{State, change::Change, feature_level::VERSIONS_LEVEL},
+    state::{State, change::Change, replay_levels::VERSIONS_LEVEL},
 };
 
 /// Last-use records, by object kind and ID.

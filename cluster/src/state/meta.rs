@@ -5,7 +5,7 @@ use prost_types::Timestamp;
 use crate::{
     Refusal,
     objects::{Meta, Version},
-    state::{State, feature_level::SPEC_CHANGES_LEVEL},
+    state::{State, replay_levels::SPEC_CHANGES_LEVEL},
 };
 
 /// The version and time that a command stamps on every object that it changes.

@@ -23,6 +23,7 @@ pub(crate) mod lookup;
 pub(crate) mod meta;
 mod native_limit;
 pub(crate) mod payload;
+pub(crate) mod replay_levels;
 pub(crate) mod secrecy;
 pub(crate) mod sources;
 pub(crate) mod store;

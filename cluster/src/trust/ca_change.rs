@@ -20,10 +20,13 @@ use super::{
     signing_ca::{SigningCa, lists_root, signing_certificate},
 };
 use crate::{
-    ISSUERS_LEVEL, RELEASE_0_4_LEVEL, RELEASE_0_5_LEVEL, ROOTS_LEVEL, ROTATION_LEVEL, Refusal,
-    TRUST_LEVEL, node_name,
+    RELEASE_0_5_LEVEL, Refusal, node_name,
     objects::{Cluster, KeyRotation, Node, NodeRole, NodeState, nodes::is_uncertified},
-    reported_feature_level, timestamp,
+    reported_feature_level,
+    state::replay_levels::{
+        ISSUERS_LEVEL, RELEASE_0_4_LEVEL, ROOTS_LEVEL, ROTATION_LEVEL, TRUST_LEVEL,
+    },
+    timestamp,
 };
 
 const SHARED_ROOT: &str = "stock Docker Engines accept a manager certificate from any CA under \

@@ -11,8 +11,9 @@ use waxseal_ca::{Checkpoint, PublicKeyDigest, TrustFloor};
 
 use super::history::{self, VerifiedTrust, is_manager};
 use crate::{
-    Change, RELEASE_0_4_LEVEL, State, awaits_own_engine, is_waxseal_node,
+    Change, State, awaits_own_engine, is_waxseal_node,
     objects::{Cluster, Node, NodeRole, TrustLink},
+    state::replay_levels::RELEASE_0_4_LEVEL,
 };
 
 /// Maximum number of compromised CA keys that a node remembers. A cluster records fewer.

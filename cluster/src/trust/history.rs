@@ -12,12 +12,13 @@ use waxseal_ca::{
 
 use super::{floor, rejoin::known_issuers, root::issuer_rules};
 use crate::{
-    RELEASE_0_4_LEVEL, Record, SigningCa, State,
+    Record, SigningCa, State,
     objects::{
         Cluster, ExtendTrustHistory, ManagerKey, Node, NodeRole, PastIssuer, SignedTrust,
         TrustHistory, TrustLink, TrustSummary, TrustedManager, nodes::MemberView,
     },
     serial_of,
+    state::replay_levels::RELEASE_0_4_LEVEL,
 };
 
 /// A summary whose signatures lead back to a node's checkpoint.

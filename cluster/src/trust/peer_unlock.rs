@@ -17,7 +17,7 @@ use crate::{
         Cluster, MachineRecord, MachineUnlock, Membership, Node, NodeRole, NodeState,
         PeerUnlockPolicy, cidr::Cidr, nodes::node_state, timestamps::date_time,
     },
-    state::{State, feature_level::UNLOCK_LEVEL},
+    state::{State, replay_levels::UNLOCK_LEVEL},
     trust::{rejoin::is_revoked, unlock_key},
 };
 

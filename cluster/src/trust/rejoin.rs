@@ -10,12 +10,12 @@ use waxseal_ca::{IssuerInfo, node::reclaim::KnownIssuer};
 
 use super::signing_ca::SigningCa;
 use crate::{
-    CertificateStatus, Record, TRUST_LEVEL,
+    CertificateStatus, Record,
     objects::{
         Cluster, Node, PendingReturn, PossibleClone,
         timestamps::{date_time, instant},
     },
-    state::State,
+    state::{State, replay_levels::TRUST_LEVEL},
 };
 
 /// Default rejoin window: a node can rejoin without operator approval for 30 days after its

@@ -12,8 +12,8 @@ use super::{
     signing_ca::{SigningCa, signing_certificate},
 };
 use crate::{
-    RELEASE_0_4_LEVEL, TRUST_LEVEL,
     objects::{Cluster, JoinTokens as TokenTexts, PastIssuer, PastRoot, RootCa, RootRotation},
+    state::replay_levels::{RELEASE_0_4_LEVEL, TRUST_LEVEL},
     timestamp,
 };
 

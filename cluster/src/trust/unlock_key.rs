@@ -8,7 +8,7 @@ use crate::{
     problem::{Cause, Problem},
     state::{
         State,
-        feature_level::{RELEASE_0_4_LEVEL, UNLOCK_ROTATION_LEVEL},
+        replay_levels::{RELEASE_0_4_LEVEL, UNLOCK_ROTATION_LEVEL},
     },
     trust::peer_unlock,
 };

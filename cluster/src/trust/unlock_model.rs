@@ -24,7 +24,7 @@ use crate::{
         Membership, Node, NodeRole, NoteUnlockShares, PeerUnlockPolicy, SetPeerUnlock,
         UnlockKeyRecord, UpdateCluster, command::Op,
     },
-    state::{State, feature_level::UNLOCK_LEVEL},
+    state::{State, replay_levels::UNLOCK_LEVEL},
     testing::{MANAGER, at, bootstrapped, command, node},
 };
 

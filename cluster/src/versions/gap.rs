@@ -15,7 +15,7 @@ use crate::{
         timestamps::{later, micros},
     },
     observed_state, reported_feature_level,
-    state::feature_level::VERSION_HISTORY_LEVEL,
+    state::replay_levels::VERSION_HISTORY_LEVEL,
 };
 
 /// Maximum number of version numbers to skip when a task has a version unknown to the managers.

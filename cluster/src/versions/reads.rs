@@ -2,12 +2,12 @@
 
 use super::{Versions, held_version, objects_of, report_of};
 use crate::{
-    PayloadId, RELEASE_0_4_LEVEL, RELEASE_0_6_LEVEL,
+    PayloadId, RELEASE_0_6_LEVEL,
     objects::{
         AwaitedRead, FirstRead, NodeState, ReadState, Task, TaskStatus, VersionReport,
         nodes::node_state,
     },
-    state::{feature_level::reported_feature_level, meta::Stamp},
+    state::{feature_level::reported_feature_level, meta::Stamp, replay_levels::RELEASE_0_4_LEVEL},
 };
 
 /// Returns what the managers know about reads of a file that changed while the task was running.

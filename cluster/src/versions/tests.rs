@@ -3,7 +3,7 @@
 
 use super::*;
 use crate::{
-    PayloadId, RELEASE_0_4_LEVEL, Refusal, State,
+    PayloadId, Refusal, State,
     objects::{
         ChangeVersions, Cluster, CreateNode, Node, NodeRole, NodeState, OrderVersions,
         PluginDescription, ReadState, ReportTasks, SecretSpec, Task, TaskReport, TaskState,
@@ -13,7 +13,8 @@ use crate::{
         version_change::Change,
     },
     state::{
-        feature_level::{VERSION_HISTORY_LEVEL, VERSIONS_LEVEL, feature_level_plugin},
+        feature_level::feature_level_plugin,
+        replay_levels::{RELEASE_0_4_LEVEL, VERSION_HISTORY_LEVEL, VERSIONS_LEVEL},
         versions::DIGEST_SLOT,
     },
     testing::{annotations, at, command, node, report, run, status, with_running_service},

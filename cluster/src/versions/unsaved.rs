@@ -19,11 +19,12 @@ use waxseal_secrets::Kind;
 
 use super::{Supplied, wanted_version};
 use crate::{
-    PayloadId, State, VARIABLES_LEVEL, is_final,
+    PayloadId, State, is_final,
     objects::{
         HeldValue, HeldValues, Node, Secret, SetUnsavedValues, TaskState, timestamps::micros,
     },
     observed_state, reported_feature_level,
+    state::replay_levels::VARIABLES_LEVEL,
 };
 
 /// Maximum size of the list in a node's record, which is enough for about 1,000 values.

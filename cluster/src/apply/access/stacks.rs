@@ -6,7 +6,7 @@ use time::OffsetDateTime;
 use waxseal_secrets::Kind;
 
 use crate::{
-    ACCESS_LEVEL, Change, PayloadId, Refusal, State,
+    Change, PayloadId, Refusal, State,
     access::{GrantKind, Review, check_stack_name, confinement::Rules, owner_of},
     apply::effect::Effect,
     objects::{
@@ -14,10 +14,12 @@ use crate::{
         StackGrant, UsePolicy,
         names::{name_of, secret_name},
     },
-    plan::Preview,
-    plan::parse_constraints,
-    state::meta::{Stamp, version_of},
-    state::sources::keys_in_stack,
+    plan::{Preview, parse_constraints},
+    state::{
+        meta::{Stamp, version_of},
+        replay_levels::ACCESS_LEVEL,
+        sources::keys_in_stack,
+    },
     timestamp,
 };
 

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, sync::Arc};
 use waxseal_ca::{SERIAL_BYTES, canonical_host};
 
 use crate::{
-    ACCESS_LEVEL, Refusal, State,
+    Refusal, State,
     access::check_role,
     apply::effect::Effect,
     objects::{
@@ -13,7 +13,10 @@ use crate::{
         Role, RotateAccessAuthority, StartAccessAuthority, UpdateUser, User, UserCertificate,
     },
     shell_word,
-    state::meta::{Stamp, check_version_if_given},
+    state::{
+        meta::{Stamp, check_version_if_given},
+        replay_levels::ACCESS_LEVEL,
+    },
 };
 
 const KIND: &str = "user";

@@ -3,9 +3,10 @@
 use std::{assert_matches, sync::Arc};
 
 use crate::{
-    ACCESS_LEVEL, FirstManager, Lookup, Refusal, RestoredRoot, State,
+    FirstManager, Lookup, Refusal, RestoredRoot, State,
     backup::{BackupReader, restore_changes, write_backup},
     objects::{api_client::Credential, command::Op, *},
+    state::replay_levels::ACCESS_LEVEL,
     testing::{FlippingCipher, at, bootstrapped, command, node, run},
 };
 

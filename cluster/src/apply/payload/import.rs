@@ -5,10 +5,10 @@ use std::collections::BTreeSet;
 use prost::Message;
 
 use crate::{
-    MAX_COMMAND_BYTES, PayloadId, Refusal, SOURCES_LEVEL, State,
+    MAX_COMMAND_BYTES, PayloadId, Refusal, State,
     apply::effect::Effect,
     objects::{ImportSecrets, names::secret_name, version_change::Change},
-    state::meta::Stamp,
+    state::{meta::Stamp, replay_levels::SOURCES_LEVEL},
 };
 
 /// Far more than any `.env` file has. Every secret adds an event and an audit record.

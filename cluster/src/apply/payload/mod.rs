@@ -16,7 +16,7 @@ use waxseal_secrets::{Kind, check_labels, check_update};
 
 use super::effect::Effect;
 use crate::{
-    Change, PayloadId, Refusal, State, TEMPLATES_LEVEL, Wiped,
+    Change, PayloadId, Refusal, State, Wiped,
     objects::{
         Annotations, Config, CreateConfig, CreateSecret, Driver, OriginChange, Secret,
         UpdateConfigObject, UpdateSecret, VersionHistory, VersionRecord, names,
@@ -27,6 +27,7 @@ use crate::{
         history::FIRST_VERSION,
         index::User,
         meta::{Stamp, check_version},
+        replay_levels::TEMPLATES_LEVEL,
         sources::Retained,
     },
     validate::{labels_of, validate_payload},

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, sync::Arc};
 use waxseal_secrets::Kind;
 
 use crate::{
-    Change, PayloadId, RELEASE_0_4_LEVEL, Refusal, SOURCES_LEVEL, State,
+    Change, PayloadId, Refusal, State,
     access::GrantKind,
     apply::effect::Effect,
     objects::{
@@ -16,6 +16,7 @@ use crate::{
     state::{
         history::{FIRST_VERSION, kind_of},
         meta::{Stamp, check_version},
+        replay_levels::{RELEASE_0_4_LEVEL, SOURCES_LEVEL},
         sources::{Retained, keys_in_stack},
         versions::DIGEST_SLOT,
     },

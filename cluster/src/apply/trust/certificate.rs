@@ -6,13 +6,13 @@
 use waxseal_ca::PublicKeyDigest;
 
 use crate::{
-    ACCESS_LEVEL, Refusal,
+    Refusal,
     apply::effect::Effect,
     objects::{
         Actor, Certificate, CertificateOrigin, IssuanceState, Node, RequestCertificate,
         StoreCertificate, actor::Who, timestamps::later,
     },
-    state::{State, meta::Stamp},
+    state::{State, meta::Stamp, replay_levels::ACCESS_LEVEL},
     trust::signing_ca::signing_certificate,
 };
 

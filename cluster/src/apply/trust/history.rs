@@ -3,10 +3,10 @@
 use std::mem;
 
 use crate::{
-    RELEASE_0_4_LEVEL, Refusal,
+    Refusal,
     apply::effect::Effect,
     objects::ExtendTrustHistory,
-    state::State,
+    state::{State, replay_levels::RELEASE_0_4_LEVEL},
     trust::{floor, history},
 };
 

@@ -14,13 +14,15 @@ use crate::{
         Reservation, RevokeJoinToken, cidr::Cidr,
     },
     state::{
-        State, certificates::Revoked, change::Change, feature_level::RECORDS_LEVEL, meta::Stamp,
+        State, certificates::Revoked, change::Change, meta::Stamp, replay_levels::RECORDS_LEVEL,
     },
-    trust::join_tokens::{
-        Admission, DEAD_TOKEN_SECS, MAX_LIMITED_TOKENS, MAX_TOKEN_CIDRS, MAX_TOKEN_TTL_SECS,
-        MAX_TOKEN_USES, is_reservation_expired,
+    trust::{
+        join_tokens::{
+            Admission, DEAD_TOKEN_SECS, MAX_LIMITED_TOKENS, MAX_TOKEN_CIDRS, MAX_TOKEN_TTL_SECS,
+            MAX_TOKEN_USES, is_reservation_expired,
+        },
+        removal::LostTokens,
     },
-    trust::removal::LostTokens,
     validate::validate_annotations,
 };
 

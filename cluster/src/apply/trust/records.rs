@@ -6,7 +6,7 @@ use std::sync::Arc;
 use prost_types::Timestamp;
 
 use crate::{
-    Refusal, TRUST_LEVEL,
+    Refusal,
     apply::effect::Effect,
     objects::{
         Actor, Certificate, CertificateOrigin, IssuanceState, Node, NodeObservation,
@@ -20,8 +20,8 @@ use crate::{
             self, CertificateStatus, Record, Revoked, SUPERSEDED_GRACE_SECS, SerialKey, serial_of,
         },
         change::Change,
-        feature_level::RECORDS_LEVEL,
         meta::Stamp,
+        replay_levels::{RECORDS_LEVEL, TRUST_LEVEL},
     },
 };
 

@@ -1,14 +1,14 @@
 //! Handles nodes that rejoin by proving that they have the key of a previous certificate.
 
 use crate::{
-    RELEASE_0_4_LEVEL, Refusal,
+    Refusal,
     apply::effect::Effect,
     objects::{
         ApproveReturn, Certificate, CertificateInUse, Cluster, GrantReturn, IssuanceState,
         IssuanceStatus, LastReturn, Membership, Node, NodeRole, NodeSpec, NoteReturn, RestoredNode,
         ReturnApproval, SetReturnWindow, ids::is_object_id,
     },
-    state::{State, meta::Stamp},
+    state::{State, meta::Stamp, replay_levels::RELEASE_0_4_LEVEL},
     trust::rejoin::{
         MAX_PENDING_REJOINS, MAX_REJOIN_WINDOW, may_have_lost_record, may_rejoin_with,
         pending_rejoin, unused_key,

@@ -16,9 +16,9 @@ use crate::{
     state::{
         State,
         change::Change,
-        feature_level::{VERSION_HISTORY_LEVEL, VERSIONS_LEVEL},
         history::{FIRST_VERSION, ROLLBACK_WINDOW_SECS},
         meta::{Stamp, check_version},
+        replay_levels::{VERSION_HISTORY_LEVEL, VERSIONS_LEVEL},
         versions::SealedData,
     },
     versions::{ROLLED_BACK, Supplied, stack_of},

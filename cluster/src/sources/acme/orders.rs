@@ -7,11 +7,12 @@
 
 use super::CertificateRequest;
 use crate::{
-    RELEASE_0_4_LEVEL, Refusal, State,
+    Refusal, State,
     objects::{
         AcmeCertificate, AcmeSource, CertificateOrder, RecordOrder, SourceCause,
         certificate_order::Stage, command::Op,
     },
+    state::replay_levels::RELEASE_0_4_LEVEL,
 };
 
 const MINUTE: i64 = 60;

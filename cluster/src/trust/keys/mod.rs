@@ -17,13 +17,13 @@ use super::{
     unlock_key::{is_reachable, name_or_id},
 };
 use crate::{
-    Change, RELEASE_0_4_LEVEL, Refusal, SigningCa, State,
+    Change, Refusal, SigningCa, State,
     objects::{
         Cluster, KeyLedger, KeyRotation, NodeRole, RetireKeys,
         command::Op,
         nodes::{desired_role, is_manager},
     },
-    state::meta::Stamp,
+    state::{meta::Stamp, replay_levels::RELEASE_0_4_LEVEL},
 };
 
 /// How far the replacement of a credential has come.
