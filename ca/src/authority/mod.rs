@@ -3,7 +3,6 @@
 pub mod access;
 mod certify;
 pub mod cfssl;
-pub(crate) mod compatibility;
 pub mod cross;
 mod permanent;
 pub mod rotation;

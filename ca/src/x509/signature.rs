@@ -4,9 +4,7 @@ use rustls::pki_types::SignatureVerificationAlgorithm;
 pub(crate) use waxseal_key_exchange::CA_ALGORITHMS;
 use x509_parser::certificate::X509Certificate;
 use x509_parser::error::X509Error;
-use x509_parser::oid_registry::{
-    OID_EC_P256, OID_KEY_TYPE_EC_PUBLIC_KEY, OID_NIST_EC_P384, OID_SIG_ECDSA_WITH_SHA512, Oid,
-};
+use x509_parser::oid_registry::{OID_KEY_TYPE_EC_PUBLIC_KEY, Oid};
 use x509_parser::x509::SubjectPublicKeyInfo;
 
 use crate::x509::der;
@@ -56,15 +54,6 @@ fn algorithms(
 pub(crate) fn is_issued_by(certificate: &X509Certificate<'_>, ca: &X509Certificate<'_>) -> bool {
     certificate.issuer().as_raw() == ca.subject().as_raw()
         && check(certificate, ca.public_key()).is_ok()
-}
-
-/// Returns whether `ca` used SHA-512 with a P-256 or P-384 key, which Waxseal 0.3 can't verify.
-pub(crate) fn is_sha512_on_small_curve(
-    certificate: &X509Certificate<'_>,
-    ca: &X509Certificate<'_>,
-) -> bool {
-    certificate.signature_algorithm.algorithm == OID_SIG_ECDSA_WITH_SHA512
-        && [Some(OID_EC_P256), Some(OID_NIST_EC_P384)].contains(&named_curve_oid(ca.public_key()))
 }
 
 /// Returns a readable name for a signature algorithm that isn't supported.

@@ -13,7 +13,6 @@ use crate::{
     objects::{self, Cluster, IssuanceState, Node, NodeRole, NodeState, nodes::is_uncertified},
     state::feature_level::is_waxseal_node,
     trust::{
-        ca_change::follows_history,
         change_policy::{self, RunningChange},
         signing_ca::lists_root,
     },
@@ -77,7 +76,7 @@ pub fn unprepared_nodes<'a>(state: &State, cluster: &Cluster, view: &View<'a>) -
             Contact::Here => !is_over || view.now < options.started_at + MIN_ANNOUNCEMENT,
             // The operator agreed to leave behind the nodes that were offline at the start.
             Contact::Away(since) if since >= Some(options.started_at) => {
-                !is_over && !follows_history(node)
+                !is_over && !is_waxseal_node(node)
             }
             Contact::Away(_) | Contact::Never => false,
         };

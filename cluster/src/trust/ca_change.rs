@@ -20,13 +20,9 @@ use super::{
     signing_ca::{SigningCa, lists_root, signing_certificate},
 };
 use crate::{
-    RELEASE_0_5_LEVEL, Refusal, node_name,
-    objects::{Cluster, KeyRotation, Node, NodeRole, NodeState, nodes::is_uncertified},
-    reported_feature_level,
-    state::replay_levels::{
-        ISSUERS_LEVEL, RELEASE_0_4_LEVEL, ROOTS_LEVEL, ROTATION_LEVEL, TRUST_LEVEL,
-    },
-    timestamp,
+    RELEASE_0_5_LEVEL, Refusal, is_waxseal_node, node_name,
+    objects::{Cluster, KeyRotation, Node, NodeState, nodes::is_uncertified},
+    reported_feature_level, timestamp,
 };
 
 const SHARED_ROOT: &str = "stock Docker Engines accept a manager certificate from any CA under \
@@ -123,10 +119,10 @@ fn shared_root(chain_pem: &[u8]) -> Option<String> {
 /// Returns the program with which a node verifies certificates, once the node has reported it.
 pub fn verifier_of(node: &Node) -> Option<Verifier> {
     node.description.as_ref()?;
-    Some(match reported_feature_level(node) {
-        None => Verifier::Docker,
-        Some(RELEASE_0_4_LEVEL..) => Verifier::Waxseal,
-        Some(_) => Verifier::EarlierWaxseal,
+    Some(if is_waxseal_node(node) {
+        Verifier::Waxseal
+    } else {
+        Verifier::Docker
     })
 }
 
@@ -146,8 +142,7 @@ fn signer_key(cluster: &Cluster) -> Option<PublicKeyDigest> {
 /// Records that the signing key has leaked, in case this change canceled the rotation that was
 /// replacing it.
 fn remember_leak(old: &Cluster, new: &mut Cluster) {
-    let key = signer_key(old).filter(|_| is_signer_leaked(old));
-    if let Some(key) = key.filter(|_| old.feature_level >= RELEASE_0_5_LEVEL) {
+    if let Some(key) = signer_key(old).filter(|_| is_signer_leaked(old)) {
         new.leaked_signer = key.as_bytes().into();
     }
 }
@@ -218,11 +213,6 @@ fn check_leaked_keys(cluster: &Cluster, chain: &[u8], has_leaked: bool) -> Resul
     }
 }
 
-/// Returns true if a node can learn a new root from the trust history after being offline.
-pub(crate) fn follows_history(node: &Node) -> bool {
-    reported_feature_level(node) >= Some(TRUST_LEVEL)
-}
-
 impl Context<'_> {
     /// Plans a change. `secrets` are for new join tokens.
     pub fn plan(&self, mut change: Change, request: Request, secrets: &TokenSecrets) -> CaChange {
@@ -259,9 +249,9 @@ impl Context<'_> {
             Change::Rotate(new) if !self.extends_root(new) => self.must_rejoin(method),
             _ => Vec::new(),
         };
-        let outcome = (self.check_level(&change, method))
+        let outcome = (self.check_outdated(&change, method, request))
             .and_then(|()| self.check_keys(&chain, method, compromised))
-            .and_then(|()| self.check_verifiers(&verdict))
+            .and_then(|()| self.check_engines(&verdict))
             .and_then(|()| self.check_stranded(&must_rejoin, request))
             .and_then(|()| self.apply(change, method, compromised, secrets))
             .and_then(|new| self.set_options(new, request));
@@ -328,9 +318,6 @@ impl Context<'_> {
                  wait for any nodes",
             )
             .hint("run the command again without those flags")),
-            Some(stored) if request.has_options() && stored != options => self
-                .require_level(RELEASE_0_5_LEVEL, "using these options without a new root")
-                .map(|()| new),
             _ => Ok(new),
         }
     }
@@ -372,14 +359,14 @@ impl Context<'_> {
         super::root::extends_root(self.cluster, new)
     }
 
-    /// A node without a trust history learns a root only from a session.
+    /// A stock engine has no trust history, so it learns a root only from a session.
     fn must_rejoin(&self, method: Method) -> Vec<String> {
         self.names(|node| {
             let is_online = node.status().state() == NodeState::Ready;
             let misses = method == Method::Immediate || (method == Method::Announced && !is_online);
             let end = node.certified_until.map(|at| at.seconds);
             let is_valid = end.is_none_or(|end| self.now.unix_timestamp() <= end);
-            misses && is_valid && !follows_history(node) && !is_uncertified(node)
+            misses && is_valid && !is_waxseal_node(node) && !is_uncertified(node)
         })
     }
 
@@ -389,46 +376,33 @@ impl Context<'_> {
         names.collect()
     }
 
-    fn check_level(&self, change: &Change, method: Method) -> Result<(), Refusal> {
-        let (level, what) = match (change, method) {
-            (_, Method::Announced) => (RELEASE_0_4_LEVEL, "a rotation without a cross-signature"),
-            (_, Method::Immediate) => (TRUST_LEVEL, "replacing the root without cross-signing"),
-            (Change::Rotate(new), _) if !new.issuer_chain_pem().is_empty() => (
-                RELEASE_0_4_LEVEL,
-                "rotating to an intermediate under another root",
-            ),
-            _ if !with_current(self.cluster, |current| change.old_managers_support(current)) => {
-                (ROOTS_LEVEL, "this type of root CA")
+    /// Workers before 0.5.0 can follow a routine, cross-signed rotation. Any other new CA could lock
+    /// them out, and their tasks would then start elsewhere while the originals keep running.
+    fn check_outdated(
+        &self,
+        change: &Change,
+        method: Method,
+        request: Request,
+    ) -> Result<(), Refusal> {
+        let is_safe = match change {
+            Change::Nothing | Change::Continue { .. } => true,
+            Change::KeepRoot {
+                issuer_chain_pem, ..
+            } => issuer_chain_pem.as_bytes() == self.cluster.issuer_chain,
+            Change::Rotate(_) | Change::RotateOnceSigned(_) => {
+                request.is_routine && method == Method::CrossSigned
             }
-            (
-                Change::KeepRoot {
-                    issuer_chain_pem, ..
-                },
-                _,
-            ) if issuer_chain_pem.as_bytes() != self.cluster.issuer_chain => {
-                (ISSUERS_LEVEL, "changing the issuer under the root CA")
-            }
-            _ => (ROTATION_LEVEL, "rotating the root CA"),
         };
-        self.require_level(level, what)
-    }
-
-    fn require_level(&self, level: u32, what: &str) -> Result<(), Refusal> {
-        let reached = self.cluster.feature_level;
-        if reached >= level {
+        let is_outdated = |level| level < RELEASE_0_5_LEVEL;
+        let nodes = self.names(|node| reported_feature_level(node).is_some_and(is_outdated));
+        if is_safe || self.may_strand(&nodes, request) {
             return Ok(());
         }
-        let behind = self.names(|node| {
-            node.role() == NodeRole::Manager && reported_feature_level(node) < Some(level)
-        });
-        let behind = Some(behind.join(", ")).filter(|name| !name.is_empty());
         Err(Refusal::precondition(format!(
-            "{what} requires feature level {level}, but the managers are at level {reached}"
+            "this change could lock out the workers that run a Waxseal version before 0.5.0: {}",
+            nodes.join(", ")
         ))
-        .hint(format!(
-            "upgrade waxseal on {}",
-            behind.as_deref().unwrap_or("the outdated managers")
-        )))
+        .hint("upgrade those workers, remove them, or add --leave-behind to `waxseal ca rotate`"))
     }
 
     /// Checks that the new chain has no leaked key, and that nodes can follow with `--compromised`.
@@ -454,27 +428,25 @@ impl Context<'_> {
         PublicKeyDigest::of_certificate_pem(chain) != signer_key(self.cluster)
     }
 
-    fn check_verifiers(&self, verdict: &Verdict) -> Result<(), Refusal> {
-        for verifier in [Verifier::Docker, Verifier::EarlierWaxseal] {
-            let nodes = self
-                .names(|node| verifier_of(node) == Some(verifier))
-                .join(", ");
-            if let (Err(objection), false) = (verdict.require(verifier), nodes.is_empty()) {
-                let name = verifier.name();
-                return Err(Refusal::invalid(format!(
-                    "{name} would reject this CA, which affects {nodes}: {objection}"
-                )));
-            }
-        }
-        match verdict.require(Verifier::EarlierWaxseal) {
-            Ok(()) => Ok(()),
-            Err(_) => self.require_level(RELEASE_0_4_LEVEL, "this CA's signature algorithm"),
+    fn check_engines(&self, verdict: &Verdict) -> Result<(), Refusal> {
+        let engines = self.names(|node| verifier_of(node) == Some(Verifier::Docker));
+        match verdict.require(Verifier::Docker) {
+            Err(objection) if !engines.is_empty() => Err(Refusal::invalid(format!(
+                "{} would reject this CA, which affects {}: {objection}",
+                Verifier::Docker.name(),
+                engines.join(", ")
+            ))),
+            _ => Ok(()),
         }
     }
 
     /// An expired CA has already disconnected every node, so replacing it makes nothing worse.
+    fn may_strand(&self, nodes: &[String], request: Request) -> bool {
+        nodes.is_empty() || request.leaves_behind || self.has_expired()
+    }
+
     fn check_stranded(&self, nodes: &[String], request: Request) -> Result<(), Refusal> {
-        if nodes.is_empty() || request.leaves_behind || self.has_expired() {
+        if self.may_strand(nodes, request) {
             return Ok(());
         }
         Err(Refusal::precondition(format!(

@@ -18,11 +18,14 @@ use waxseal_ca::{
 
 use super::*;
 use crate::{
-    FEATURE_LEVEL, State, finish_rotation, issuer_rules,
-    objects::{self, IssuanceState, Laggards, ManagerStatus, NodeStatus, NodeTlsInfo},
+    FEATURE_LEVEL, State, feature_level_plugin, finish_rotation, issuer_rules,
+    objects::{
+        self, IssuanceState, Laggards, ManagerStatus, NodeRole, NodeStatus, NodeTlsInfo,
+        nodes::{PLUGIN_HOST, PLUGIN_TYPE},
+    },
     plan::rotation_view,
     signing_certificate, signing_issuer,
-    testing::{bootstrapped, certificate, node},
+    testing::{bootstrapped, certificate, describe, node},
 };
 
 const NOW: OffsetDateTime = time::macros::datetime!(2027-01-01 00:00 UTC);
@@ -629,26 +632,42 @@ fn a_ca_that_only_engines_reject_is_rejected_while_the_cluster_has_one() {
 }
 
 #[test]
-fn managers_below_level_17_never_get_an_announced_root_or_a_new_intermediate() {
+fn an_outdated_worker_blocks_every_new_ca_except_a_routine_cross_signed_root() {
     let company = Ca::new("company", None);
-    for (from, to) in [
-        (Kind::PathLengthZero, Kind::Generated),
-        (Kind::Generated, Kind::CompanyIntermediate),
-    ] {
-        let mut world = World::new(from, create(from, "first", &company), 1);
-        let mut cluster = world.cluster();
-        cluster.feature_level = RELEASE_0_4_LEVEL - 1;
-        world.set_cluster(cluster);
-        let outcome = world
-            .plan(to, &create(to, "second", &company), request(false))
-            .unwrap()
-            .outcome;
-        assert!(
-            outcome
-                .unwrap_err()
-                .to_string()
-                .contains("requires feature level 17")
-        );
+    for (seed, from) in (0..).zip(KINDS) {
+        let mut world = World::new(from, create(from, "first", &company), seed);
+        let level = 1 + world.rng.next_u32() % (RELEASE_0_5_LEVEL - 1);
+        let report = |world: &mut World, level| {
+            let level = feature_level_plugin(level);
+            let plugins = [(PLUGIN_TYPE, PLUGIN_HOST), (PLUGIN_TYPE, level.as_str())];
+            world.edit(2, |node| describe(node, &plugins));
+        };
+        for to in KINDS {
+            println!("seed {seed}: {from:?} to {to:?} with a worker at level {level}");
+            let next = create(to, "second", &company);
+            let asked = Request {
+                is_routine: to == Kind::Generated,
+                ..Request::default()
+            };
+            report(&mut world, level);
+            let change = world.plan(to, &next, asked).unwrap();
+            let error = change.outcome.err().map(|refusal| refusal.to_string());
+            let is_safe = asked.is_routine && change.method == Method::CrossSigned;
+            assert_eq!(error.is_none(), is_safe, "{error:?}");
+            assert!(
+                error.is_none_or(|it| it.contains("before 0.5.0: w1") && it.contains("upgrade"))
+            );
+            let forced = Request {
+                leaves_behind: true,
+                ..asked
+            };
+            world.plan(to, &next, forced).unwrap().outcome.unwrap();
+            // Sending the current CA again changes nothing for the worker.
+            let again = world.plan(from, &world.cas[0].1, request(false));
+            again.unwrap().outcome.unwrap();
+            report(&mut world, RELEASE_0_5_LEVEL);
+            world.plan(to, &next, asked).unwrap().outcome.unwrap();
+        }
     }
 }
 
@@ -776,7 +795,7 @@ fn an_option_that_would_have_no_effect_is_rejected() {
         pace: Some(1),
         ..Request::default()
     };
-    let mut world = World::new(kind, current, 1);
+    let world = World::new(kind, current, 1);
     let error = |world: &World, ca: &RootAuthority, request| {
         let outcome = world.plan(kind, ca, request).unwrap().outcome;
         outcome.unwrap_err().to_string()
@@ -784,15 +803,6 @@ fn an_option_that_would_have_no_effect_is_rejected() {
     for request in [pace, request(true)] {
         assert!(error(&world, &world.cas[0].1, request).contains("no effect"));
     }
-    let mut cluster = world.cluster();
-    cluster.feature_level = RELEASE_0_4_LEVEL;
-    world.set_cluster(cluster);
-    let next = create(kind, "second", &company);
-    assert!(error(&world, &next, pace).contains("feature level 18"));
-    // Older managers also support the deadline.
-    world.start(kind, next, request(true));
-    let past = &world.cluster().past_issuers[0];
-    assert!(past.closes_at.is_some() && past.laggards() == Laggards::Wait);
 }
 
 #[test]

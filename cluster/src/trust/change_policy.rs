@@ -8,7 +8,6 @@ use time::{Duration, OffsetDateTime};
 
 use super::root::announcement_end;
 use crate::{
-    RELEASE_0_5_LEVEL,
     objects::{Cluster, Laggards, PastIssuer},
     timestamp,
 };
@@ -53,6 +52,8 @@ pub struct Request {
     pub leaves_behind: bool,
     /// True if the change is part of creating the cluster.
     pub is_new_cluster: bool,
+    /// True if the operator named no CA, so the cluster generates a root.
+    pub is_routine: bool,
 }
 
 /// Returns the change that is in progress, if any.
@@ -142,10 +143,8 @@ pub(super) fn store(cluster: &mut Cluster, options: RotationOptions) {
     }
     for past in cluster.past_issuers.iter_mut().filter(|past| !past.closed) {
         past.closes_at = earliest([options.deadline, announcement_end(past)]);
-        if cluster.feature_level >= RELEASE_0_5_LEVEL {
-            past.set_laggards(options.laggards);
-            past.pace = options.pace;
-        }
+        past.set_laggards(options.laggards);
+        past.pace = options.pace;
     }
 }
 

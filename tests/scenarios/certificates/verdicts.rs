@@ -23,7 +23,7 @@ use waxseal_ca::{
     CertificateExpiry, Clock, Csr, NodeCredentials, NodeKey, NodeProfile, Role, RootAuthority,
     Serial, SystemClock, Verdict, Verifier, judge,
 };
-use waxseal_tests::{DaemonOptions, EngineVersion, Output, Scene, Waxseal, run, scenario};
+use waxseal_tests::{EngineVersion, Output, Scene, Waxseal, run, scenario};
 
 use super::external_ca::{are_ready, shell};
 
@@ -511,40 +511,4 @@ fn join_sample(scene: &Scene) -> Result<()> {
 fn a_stock_worker_joins_only_if_the_verdict_accepts_the_ca() -> Result<()> {
     // Older engines ignore policy constraints.
     EngineVersion::V28.pin(|| scenario("verdict-joins", join_sample))
-}
-
-#[test]
-#[ignore = "needs root, Docker Engine, and tests/install/releases; run tests/run --long"]
-fn a_released_worker_joins_only_if_the_verdict_accepts_the_ca() -> Result<()> {
-    scenario("verdict-release", |scene| {
-        let options = DaemonOptions {
-            program: Some(scene.machine().release("b1ebaf7")?),
-            ..DaemonOptions::default()
-        };
-        let manager = scene.waxseal("manager")?;
-        let worker = Waxseal::start(scene, "worker", &options)?;
-        let (keys, mut found) = (scene.dir().join("keys"), Vec::new());
-        for (index, (property, place)) in matrix().into_iter().enumerate() {
-            let ca = Ca::new(keys.join(index.to_string()), &keys, property, place)?;
-            let verdict = ca.verdict(&ca.read("signer.key")?)?;
-            if verdict.require(Verifier::Waxseal).is_err() {
-                continue;
-            }
-            ca.init(&manager)?;
-            let expected = verdict.require(Verifier::EarlierWaxseal);
-            let joined = (worker.join(&manager.worker_token()?, &manager.remote()))
-                .and_then(|_| are_ready(&manager, 2));
-            println!("{property:?} in {place:?}: {}", joined.is_ok());
-            if joined.is_ok() != expected.is_ok() {
-                found.push(format!(
-                    "{property:?} in {place:?}: {joined:?}, {expected:?}"
-                ));
-            }
-            // After a failed join, the worker may have left already.
-            worker.docker.run(&["swarm", "leave", "--force"])?;
-            manager.docker.ok_line("swarm leave --force")?;
-        }
-        ensure!(found.is_empty(), "wrong verdicts:\n{}", found.join("\n"));
-        Ok(())
-    })
 }

@@ -154,6 +154,10 @@ pub(crate) async fn plan_change(
         is_locked_out,
         now,
     };
+    let request = Request {
+        is_routine: wanted.cert_pem().is_empty(),
+        ..request
+    };
     let mut change = context.plan(change, request, &secrets);
     change.warnings.extend(warning);
     Ok(Some(change))

@@ -67,7 +67,7 @@ fn request(body: &RotateRequest, now: OffsetDateTime) -> Result<Request, ApiErro
         pace: body.pace,
         compromised: body.compromised,
         leaves_behind: body.leave_behind,
-        is_new_cluster: false,
+        ..Request::default()
     })
 }
 

@@ -8,7 +8,6 @@ use zeroize::Zeroizing;
 
 use super::refusal::ChangeRefusal;
 use crate::authority::cfssl::cross_sign_request;
-use crate::authority::compatibility::old_managers_support;
 use crate::authority::verdict::{Verifier, judge};
 use crate::authority::{RootAuthority, RootAuthorityError};
 use crate::import::{self, ImportError, SigningPairError};
@@ -190,18 +189,6 @@ impl Change {
             Change::Rotate(new) => new.cert_pem.clone().into_bytes(),
             Change::RotateOnceSigned(new) => new.root.cert_pem.clone().into_bytes(),
         }
-    }
-
-    /// Returns whether managers of all versions support the CA. Managers below feature level 6
-    /// support fewer kinds of roots.
-    pub fn old_managers_support(&self, current: &CurrentCa<'_>) -> bool {
-        let key = match self {
-            Change::Nothing => return true,
-            Change::KeepRoot { key_pem, .. } | Change::Continue { key_pem } => key_pem,
-            Change::Rotate(new) => &new.key_pem,
-            Change::RotateOnceSigned(new) => &new.root.key_pem,
-        };
-        old_managers_support(&self.cert_pem(current), !key.is_empty())
     }
 }
 

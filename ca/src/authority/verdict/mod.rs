@@ -24,10 +24,8 @@ pub use problem::Problem;
 /// A program that verifies node certificates.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Verifier {
-    /// Waxseal 0.4 and later.
+    /// Waxseal.
     Waxseal,
-    /// Waxseal 0.3 and earlier.
-    EarlierWaxseal,
     /// A stock Docker Engine from 20.10 to 28, as a worker.
     Docker,
     /// `openssl verify` with its default settings, for both sides of a TLS connection.
@@ -54,18 +52,12 @@ pub struct Objection {
 
 impl Verifier {
     /// Every verifier.
-    pub const ALL: &[Verifier] = &[
-        Verifier::Waxseal,
-        Verifier::EarlierWaxseal,
-        Verifier::Docker,
-        Verifier::OpenSsl,
-    ];
+    pub const ALL: &[Verifier] = &[Verifier::Waxseal, Verifier::Docker, Verifier::OpenSsl];
 
     /// Returns the name that operators know.
     pub fn name(self) -> &'static str {
         match self {
             Verifier::Waxseal => "Waxseal",
-            Verifier::EarlierWaxseal => "Waxseal before 0.4",
             Verifier::Docker => "stock Docker Engines",
             Verifier::OpenSsl => "OpenSSL",
         }
@@ -92,11 +84,7 @@ impl Verdict {
     /// a cross-signed root. `self` is the verdict on that chain. The chain length limit already
     /// reserves a slot for the cross-signed root.
     pub(crate) fn allows_cross_signature(&self, new: &Verdict) -> bool {
-        let nodes = [
-            Verifier::Waxseal,
-            Verifier::EarlierWaxseal,
-            Verifier::Docker,
-        ];
+        let nodes = [Verifier::Waxseal, Verifier::Docker];
         let mut accepting = nodes.into_iter().filter(|it| new.require(*it).is_ok());
         accepting.all(|node| self.against(node).all(|it| it.problem == Problem::TooLong))
     }
@@ -105,8 +93,7 @@ impl Verdict {
 impl Objection {
     /// Returns true if this is a reason for the verifier to reject the CA.
     pub fn is_from(&self, verifier: Verifier) -> bool {
-        let has = |verifier| self.rejected_by.contains(&verifier);
-        has(verifier) || (verifier == Verifier::EarlierWaxseal && has(Verifier::Waxseal))
+        self.rejected_by.contains(&verifier)
     }
 
     fn unusable(cert_pem: &[u8], error: impl ToString) -> Objection {

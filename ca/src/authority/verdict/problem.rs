@@ -67,10 +67,10 @@ pub enum Problem {
          ECDSA or RSA PKCS#1 v1.5"
     )]
     Signature(String),
-    /// A P-256 or P-384 key signed the certificate with SHA-512.
+    /// No longer reported, because every verifier accepts ECDSA with SHA-512.
     #[error("is signed with ECDSA and SHA-512; ask your PKI team to use SHA-256 or SHA-384")]
     Sha512,
-    /// The certificate is signed with RSA-PSS.
+    /// A root is signed with RSA-PSS.
     #[error("is signed with RSA-PSS; ask your PKI team to use PKCS#1 v1.5 padding")]
     Pss,
     /// A field breaks the rules for its type. Contains a description of the field.

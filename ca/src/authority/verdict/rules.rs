@@ -10,7 +10,7 @@ use x509_parser::extensions::{
 };
 use x509_parser::oid_registry::{OID_PKCS1_RSAENCRYPTION, OID_PKCS1_RSASSAPSS, OID_SIG_ED25519};
 
-use super::Verifier::{Docker, EarlierWaxseal, OpenSsl, Waxseal};
+use super::Verifier::{Docker, OpenSsl, Waxseal};
 use super::{Problem, Verifier};
 use crate::node::chain::MAX_CHAIN_CERTIFICATES;
 use crate::x509::root::{has_usable_key, may_sign_certificates};
@@ -116,13 +116,7 @@ fn check_signature(
         () if !is_signed && is_root => (Problem::BadSignature, &[Waxseal]),
         () if !is_signed => (Problem::Unrelated, EVERYONE),
         () if !has_issuer_name => (Problem::IssuerName, &[Waxseal, Docker]),
-        () if *algorithm == OID_PKCS1_RSASSAPSS && is_root => {
-            (Problem::Pss, &[EarlierWaxseal, Docker])
-        }
-        () if *algorithm == OID_PKCS1_RSASSAPSS => (Problem::Pss, &[EarlierWaxseal]),
-        () if !is_root && signature::is_sha512_on_small_curve(certificate, issuer) => {
-            (Problem::Sha512, &[EarlierWaxseal])
-        }
+        () if *algorithm == OID_PKCS1_RSASSAPSS && is_root => (Problem::Pss, &[Docker]),
         () => return None,
     })
 }

@@ -44,22 +44,13 @@ pub(super) async fn show(
     Ok(())
 }
 
-/// Older daemons can't plan, but can still list the nodes.
-async fn fetch(client: &Client, body: &RotateRequest) -> Result<RotationPlan, Failure> {
-    match client
-        .without_dry_run()
-        .post::<_, RotationPlan>(&format!("{ROUTE}/plan"), body)
-        .await
-    {
-        Err(error) if error.is_unsupported() && body.cert.is_empty() => Ok(RotationPlan::default()),
-        Err(error) => Err(error.into()),
-        Ok(plan) => Ok(RotationPlan {
-            error: plan
-                .error
-                .map(|error| without_rpc_prefix(&error).to_owned()),
-            ..plan
-        }),
-    }
+pub(super) async fn fetch(client: &Client, body: &RotateRequest) -> Result<RotationPlan, Failure> {
+    let path = format!("{ROUTE}/plan");
+    let mut plan: RotationPlan = client.without_dry_run().post(&path, body).await?;
+    plan.error = plan
+        .error
+        .map(|error| without_rpc_prefix(&error).to_owned());
+    Ok(plan)
 }
 
 fn describe(method: &RotationMethod) -> &'static str {
