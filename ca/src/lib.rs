@@ -61,6 +61,7 @@ pub mod tls;
 pub mod x509;
 
 pub use authority::access::{AccessCa, canonical_host};
+pub use authority::ca_chain::{CaChain, NodeCa, Signer};
 pub use authority::cfssl::{CfsslError, ExternalCertificateError, ExternalIssuer};
 pub use authority::cross::CrossSignError;
 pub use authority::signing_key::SigningKeyError;

@@ -169,6 +169,21 @@ impl Client {
         parse(path, &response)
     }
 
+    /// Sends a POST request, and decodes the response if it has a body.
+    pub async fn post_or_default<B: Serialize + ?Sized, T: DeserializeOwned + Default>(
+        &self,
+        path: &str,
+        body: &B,
+    ) -> Result<T, Error> {
+        match &*self
+            .call(Method::POST, path, Some(json(body)?), None)
+            .await?
+        {
+            [] => Ok(T::default()),
+            response => parse(path, response),
+        }
+    }
+
     /// Sends a POST request and discards the response body.
     pub async fn post_ignoring_response<B: Serialize + ?Sized>(
         &self,

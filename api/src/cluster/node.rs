@@ -16,7 +16,7 @@ use waxseal_api_types::{
 pub use waxseal_api_types::{WarningCode, status::HostEngine, unlock::ShareProgress};
 pub use waxseal_autolock::LocalNodeState;
 use waxseal_autolock::backup::FileKey;
-use waxseal_ca::{JoinToken, authority::rotation::UnsignedRoot};
+use waxseal_ca::{IssuerInfo, JoinToken};
 use waxseal_cluster::{
     SignerProbe,
     objects::{ClusterSpec, ContainerSpec, GenericResource, NodeReport},
@@ -97,7 +97,8 @@ pub trait NodeControl: Send + Sync {
         &self,
         urls: Vec<String>,
         root: Vec<u8>,
-        new: &UnsignedRoot,
+        request: String,
+        new: &IssuerInfo,
     ) -> Result<String, ClusterError>;
     /// Checks that a Waxseal node could run this spec as a native task, ignoring any node-specific
     /// requirements.

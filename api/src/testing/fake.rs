@@ -9,7 +9,7 @@ use tokio::sync::broadcast;
 use tokio_util::sync::CancellationToken;
 use waxseal_async_impl::async_impl;
 use waxseal_autolock::UnlockKey;
-use waxseal_ca::{JoinToken, RootAuthority, authority::rotation::UnsignedRoot};
+use waxseal_ca::{IssuerInfo, JoinToken, RootAuthority};
 use waxseal_cluster::{
     Applied, ChangeRecord, FEATURE_LEVEL, NewCluster, PlainCipher, SignerProbe, State,
     feature_level_plugin, new_cluster, new_id,
@@ -499,10 +499,11 @@ impl NodeControl for FakeCluster {
         &self,
         _: Vec<String>,
         _: Vec<u8>,
-        new: &UnsignedRoot,
+        request: String,
+        _: &IssuerInfo,
     ) -> Result<String, ClusterError> {
         match self.lock().signer {
-            Some(true) => Ok(format!("cross-signed: {} bytes", new.request.len())),
+            Some(true) => Ok(format!("cross-signed: {} bytes", request.len())),
             _ => Err(ClusterError::Internal("the CA is on strike".to_owned())),
         }
     }

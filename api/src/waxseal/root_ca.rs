@@ -9,17 +9,16 @@ use axum::{extract::State, response::Response};
 use time::{Duration, OffsetDateTime};
 use waxseal_api_types::ca::{
     CaCertificate, ChangeOptions, NodeContact, NodeProgress, OpenIssuer, PastRoot, RootStatus,
-    RotationPlan, RotationState, SignerError,
+    RotateResponse, RotationPlan, RotationState, SignerError,
 };
 use waxseal_ca::{
-    BundleDigest, CaKind, CaValidity, IssuerInfo, Role,
+    BundleDigest, CaKind, CaValidity, Role,
     authority::rotation::{self, Contact, Kind, Member, Plan, Progress, Wait},
 };
 use waxseal_cluster::{
     RotationOptions, SigningCa, counted, date_time,
     objects::{Cluster as ClusterObject, Laggards, PastIssuer, RootCa},
     plan::{rotation_view, unprepared_nodes},
-    signing_certificate,
     trust::{absence::lockout, admission::blockers, ca_change, change_policy, expiry::ClusterCa},
 };
 
@@ -53,7 +52,10 @@ pub(crate) fn routes() -> Routes {
         .post(
             "/waxseal/v1/ca/rotate",
             Permission::Admin,
-            doc("Rotate the root certificate").dry_run().accepts(),
+            doc("Rotate the root certificate")
+                .dry_run()
+                .success(http::StatusCode::ACCEPTED)
+                .returns::<RotateResponse>(),
             rotate,
         )
         .post(
@@ -81,9 +83,8 @@ fn status_of(state: &waxseal_cluster::State, now: OffsetDateTime) -> Option<Root
     let cluster = state.cluster()?;
     let root = cluster.root_ca.as_ref()?;
     // The status must also be available after the signer has expired.
-    let issuers = IssuerInfo::all_from_pem(signing_certificate(cluster)).ok()?;
-    let target = issuers.into_iter().next()?;
-    let view = rotation_view(state, cluster, &target, usize::MAX, now);
+    let chain = SigningCa::of(cluster).chain().ok()?;
+    let view = rotation_view(state, cluster, &chain.signer().info, usize::MAX, now);
     let plan = rotation::plan(&view);
     let unprepared = unprepared_nodes(state, cluster, &view);
     let members = view.members.iter();
@@ -256,12 +257,12 @@ fn open_issuer(past: &PastIssuer, nodes: &[NodeProgress]) -> OpenIssuer {
 
 fn signer(cluster: &ClusterObject) -> &'static str {
     let ca = SigningCa::of(cluster);
-    if ca.key.is_empty() || !ca.external_urls(cluster).is_empty() {
+    if ca.is_external(cluster) {
         "external CA"
-    } else if ca.issuer_chain.is_empty() {
-        "root"
-    } else {
+    } else if ca.has_intermediate() {
         "intermediate"
+    } else {
+        "root"
     }
 }
 

@@ -195,6 +195,15 @@ pub struct RotateRequest {
     pub key: Concealed,
 }
 
+/// The result of starting a rotation.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct RotateResponse {
+    /// The reason that the new root isn't cross-signed. Omitted if it is, or if the root stays.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub method_reason: Option<String>,
+}
+
 /// What a rotation would do.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
@@ -202,6 +211,10 @@ pub struct RotationPlan {
     /// How the nodes would follow. Omitted if the CA itself is rejected.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub method: Option<RotationMethod>,
+    /// The reason that the new root wouldn't be cross-signed, if the method is `announced` or
+    /// `immediate`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub method_reason: Option<String>,
     /// Whether each program would accept the new CA's certificates.
     pub verdicts: Vec<CaVerdict>,
     /// The IDs and names of the nodes that would have to join again.

@@ -14,7 +14,7 @@ use x509_parser::certificate::X509Certificate;
 use x509_parser::prelude::FromDer;
 use x509_parser::x509::SubjectPublicKeyInfo;
 
-use crate::authority::verdict::{Verdict, judge};
+use crate::authority::verdict::Verdict;
 use crate::authority::{IssuedCertificate, authority_key_id, key_id, subject_key_id};
 use crate::node::chain::{IssuerInfo, issuer_info};
 use crate::node::identity::NodeIdentity;
@@ -484,8 +484,8 @@ impl ExternalIssuer {
         if certificate.validity().not_after.to_datetime() < now + MIN_ROOT_LIFETIME {
             return Err(other("remaining lifetime to less than a year"));
         }
-        let chain = pem::write_all(CERTIFICATE, [&der[..], &self.der]);
-        if !judge(chain.as_bytes(), b"", now).allows_cross_signature(&Verdict::default()) {
+        let verdict = Verdict::from_ders([&der[..], &self.der], now);
+        if verdict.allows_cross_signature(&Verdict::default()).is_err() {
             return Err(other("usages or constraints"));
         }
         Ok(pem::write(CERTIFICATE, &der).to_string())

@@ -46,6 +46,14 @@ impl RootAuthority {
         root: &TrustBundle,
         now: OffsetDateTime,
     ) -> Result<String, CrossSignError> {
+        Ok(pem::write("CERTIFICATE", &self.cross_sign_der(root, now)?).to_string())
+    }
+
+    pub(super) fn cross_sign_der(
+        &self,
+        root: &TrustBundle,
+        now: OffsetDateTime,
+    ) -> Result<Vec<u8>, CrossSignError> {
         if !self.is_valid(now) {
             return Err(CrossSignError::RootNotValid);
         }
@@ -63,7 +71,7 @@ impl RootAuthority {
         let signed = draft.and_then(|draft| signer.sign(&draft));
         let signed = signed.ok_or(CrossSignError::Signing)?;
         self.check_cross_signed(&certificate, &signed)?;
-        Ok(pem::write("CERTIFICATE", &signed).to_string())
+        Ok(signed)
     }
 
     /// Parses the result as a relying party would and compares it with the original root.

@@ -1,6 +1,7 @@
 //! The signing CA, which generates or loads a root and its key, and issues node certificates.
 
 pub mod access;
+pub mod ca_chain;
 mod certify;
 pub mod cfssl;
 pub mod cross;
@@ -35,9 +36,10 @@ use crate::node::profile::{
 };
 use crate::x509::csr::Csr;
 use crate::x509::pem::PemError;
-use crate::x509::root::{TrustBundle, TrustError, may_sign_certificates};
+use crate::x509::root::{TrustBundle, TrustError};
 use crate::x509::serial::{SERIAL_BYTES, Serial};
 use crate::x509::{pem, signature};
+use ca_chain::CaChain;
 use certify::CaSigner;
 use signing_key::{SigningKey, SigningKeyError};
 
@@ -55,15 +57,8 @@ const LEAF_BACKDATE: time::Duration = time::Duration::HOUR;
 /// The key pair is parsed once. Issuing a certificate costs one signature and one verification.
 pub struct RootAuthority {
     trust: TrustBundle,
-    cert_pem: String,
-    /// Subject and public key of the signing certificate.
-    info: IssuerInfo,
-    /// The intermediates in PEM format, starting with the signer. Empty if the root signs directly.
-    issuer_chain_pem: String,
+    chain: CaChain,
     key: SigningKey,
-    subject_key_id: Vec<u8>,
-    not_before: OffsetDateTime,
-    not_after: OffsetDateTime,
 }
 
 /// An error from generating or loading a root authority.
@@ -167,50 +162,6 @@ pub struct IssuedCertificate {
     pub identity: NodeIdentity,
 }
 
-/// Operator-provided intermediates and their root.
-struct IntermediateBundle {
-    trust: TrustBundle,
-    root_pem: String,
-    /// Never empty. The signing certificate comes first.
-    intermediates: Vec<CertificateDer<'static>>,
-}
-
-impl IntermediateBundle {
-    /// Parses a chain in which each certificate is signed by the next, ending with the root. All
-    /// certificates must be currently valid and allowed to sign.
-    fn from_pem(pem: &[u8], now: OffsetDateTime) -> Result<Self, RootAuthorityError> {
-        let broken = |problem| RootAuthorityError::IssuerChain { problem };
-        let mut chain = chain_from_pem(pem).map_err(broken)?;
-        check_every_certificate(&chain, now).map_err(broken)?;
-        let root = chain
-            .pop()
-            .unwrap_or_else(|| CertificateDer::from(Vec::new()));
-        let root_pem = pem::write("CERTIFICATE", &root).to_string();
-        let trust = TrustBundle::from_pem(root_pem.as_bytes(), now)?;
-        if chain.is_empty() {
-            return Err(RootAuthorityError::NoIntermediate);
-        }
-        for der in &chain {
-            let (_, certificate) = X509Certificate::from_der(der)
-                .map_err(|_| TrustError::Malformed { position: 1 })?;
-            if !may_sign_certificates(&certificate) {
-                return Err(broken(ChainError::MayNotSign));
-            }
-        }
-        // A node's chain also includes the leaf and, during a root rotation, a cross-signed root.
-        if chain.len() + 2 > MAX_CHAIN_CERTIFICATES {
-            return Err(broken(ChainError::Limit(ChainLimitError::TooLong {
-                certificates: chain.len() + 2,
-            })));
-        }
-        Ok(Self {
-            trust,
-            root_pem,
-            intermediates: chain,
-        })
-    }
-}
-
 impl RootAuthority {
     /// Generates a P-256 root with `CN=swarm-ca` and a 20-year lifetime, backdated from `now` by
     /// [`crate::BACKDATE`].
@@ -260,8 +211,12 @@ impl RootAuthority {
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         params.key_identifier_method = KeyIdMethod::PreSpecified(key_id(key.signer().der_bytes()));
         let certificate = params.self_signed(key.signer()).map_err(encoding)?;
-        let cert_pem = pem::write("CERTIFICATE", certificate.der()).to_string();
-        Self::assemble(cert_pem, SigningKey::from_pkcs8(key.into_pkcs8())?, now)
+        let cert_pem = pem::write("CERTIFICATE", certificate.der());
+        Self::assemble(
+            cert_pem.as_bytes(),
+            SigningKey::from_pkcs8(key.into_pkcs8())?,
+            now,
+        )
     }
 
     /// Loads a single root certificate and its PKCS#8 key, as produced by [`crate::import`].
@@ -273,23 +228,21 @@ impl RootAuthority {
         key_pem: &[u8],
         now: OffsetDateTime,
     ) -> Result<Self, RootAuthorityError> {
-        let key = read_key(key_pem)?;
-        // `TrustBundle` accepts only ASCII, so the conversion never changes a valid root's digest.
-        let cert_pem = String::from_utf8_lossy(cert_pem).into_owned();
-        Self::assemble(cert_pem, key, now)
+        Self::assemble(cert_pem, read_key(key_pem)?, now)
     }
 
     fn assemble(
-        cert_pem: String,
+        cert_pem: &[u8],
         key: SigningKey,
         now: OffsetDateTime,
     ) -> Result<Self, RootAuthorityError> {
-        let trust = TrustBundle::from_pem(cert_pem.as_bytes(), now)?;
-        let der = trust
+        let trust = TrustBundle::from_pem(cert_pem, now)?;
+        let root = trust
             .only_root()
-            .ok_or(RootAuthorityError::SeveralCertificates)?
-            .to_vec();
-        Self::from_signing_certificate(trust, cert_pem, String::new(), &der, key)
+            .ok_or(RootAuthorityError::SeveralCertificates)?;
+        let chain =
+            CaChain::from_ders(&[root.into()]).ok_or(TrustError::Malformed { position: 1 })?;
+        Self::new(trust, chain, key)
     }
 
     /// Loads an operator's intermediate CA whose root key is kept offline. The bundle lists the
@@ -303,46 +256,53 @@ impl RootAuthority {
         key_pem: &[u8],
         now: OffsetDateTime,
     ) -> Result<Self, RootAuthorityError> {
-        let chain = IntermediateBundle::from_pem(bundle_pem, now)?;
-        let key = read_key(key_pem)?;
-        let der = chain.intermediates[0].clone();
-        let issuer_chain_pem = crate::node::chain::chain_to_pem(&chain.intermediates);
-        Self::from_signing_certificate(chain.trust, chain.root_pem, issuer_chain_pem, &der, key)
+        let broken = |problem| RootAuthorityError::IssuerChain { problem };
+        let ders = chain_from_pem(bundle_pem).map_err(broken)?;
+        check_every_certificate(&ders, now).map_err(broken)?;
+        let chain = CaChain::from_ders(&ders).ok_or(TrustError::Malformed { position: 1 })?;
+        let trust = TrustBundle::from_pem(chain.root_pem().as_bytes(), now)?;
+        if !chain.has_intermediate() {
+            return Err(RootAuthorityError::NoIntermediate);
+        }
+        if !chain.intermediates().iter().all(|it| it.may_sign) {
+            return Err(broken(ChainError::MayNotSign));
+        }
+        // A node's chain also includes the leaf and, during a root rotation, a cross-signed root.
+        let certificates = chain.intermediates().len() + 2;
+        if certificates > MAX_CHAIN_CERTIFICATES {
+            return Err(broken(ChainLimitError::TooLong { certificates }.into()));
+        }
+        Self::new(trust, chain, read_key(key_pem)?)
     }
 
-    fn from_signing_certificate(
+    fn load(
+        chain_pem: &[u8],
+        has_intermediate: bool,
+        key_pem: &[u8],
+        now: OffsetDateTime,
+    ) -> Result<Self, RootAuthorityError> {
+        if has_intermediate {
+            Self::intermediate_from_pem(chain_pem, key_pem, now)
+        } else {
+            Self::from_pem(chain_pem, key_pem, now)
+        }
+    }
+
+    fn new(
         trust: TrustBundle,
-        cert_pem: String,
-        issuer_chain_pem: String,
-        signing_der: &[u8],
+        chain: CaChain,
         key: SigningKey,
     ) -> Result<Self, RootAuthorityError> {
-        let (_, certificate) = X509Certificate::from_der(signing_der)
-            .map_err(|_| TrustError::Malformed { position: 1 })?;
-        if certificate.public_key().raw != key.spki_der() {
+        if chain.signer().info.public_key_der != key.spki_der() {
             return Err(RootAuthorityError::KeyMismatch);
         }
-        // If a certificate has no subjectKeyIdentifier, verifiers look it up by its subject.
-        let subject_key_id = subject_key_id(&certificate)
-            .unwrap_or_else(|| key_id(&certificate.public_key().subject_public_key.data));
-        let not_before = certificate.validity().not_before.to_datetime();
-        let not_after = certificate.validity().not_after.to_datetime();
-        let info = IssuerInfo::of(&certificate);
-        Ok(Self {
-            trust,
-            cert_pem,
-            info,
-            issuer_chain_pem,
-            key,
-            subject_key_id,
-            not_before,
-            not_after,
-        })
+        Ok(Self { trust, chain, key })
     }
 
     /// Returns the root certificate exactly as it was generated or loaded.
     pub fn cert_pem(&self) -> &str {
-        &self.cert_pem
+        // `TrustBundle` accepts only ASCII.
+        str::from_utf8(self.trust.pem()).unwrap_or_default()
     }
 
     /// Returns the private key as a single PKCS#8 `PRIVATE KEY` block.
@@ -366,13 +326,13 @@ impl RootAuthority {
 
     /// Returns the signing certificate's subject and key, for `TLSInfo`.
     pub fn issuer_info(&self) -> &IssuerInfo {
-        &self.info
+        &self.chain.signer().info
     }
 
     /// Returns the PEM intermediates that nodes send after their leaf, starting with the signer.
     /// Empty if the root signs directly.
     pub fn issuer_chain_pem(&self) -> &str {
-        &self.issuer_chain_pem
+        self.chain.issuer_chain_pem()
     }
 
     /// Signs a node certificate for the key in `csr`.
@@ -427,7 +387,7 @@ impl RootAuthority {
             spki_der: csr.spki_der(),
             subject_key_id: key_id(csr.key().der_bytes()),
             issuer_der: &self.issuer_info().subject_der,
-            authority_key_id: &self.subject_key_id,
+            authority_key_id: self.subject_key_id(),
             signature: &signature,
             origin: Origin::Own,
         };
@@ -444,24 +404,24 @@ impl RootAuthority {
     }
 
     pub(crate) fn is_valid(&self, now: OffsetDateTime) -> bool {
-        self.not_before <= now && now <= self.not_after
+        self.chain.signer().validity.not_before <= now && now <= self.not_after()
     }
 
     /// Returns the signing certificate's expiration time.
     pub fn not_after(&self) -> OffsetDateTime {
-        self.not_after
+        self.chain.signer().validity.not_after
     }
 
     /// Returns the key ID that issued certificates carry as their authorityKeyIdentifier.
     pub(crate) fn subject_key_id(&self) -> &[u8] {
-        &self.subject_key_id
+        &self.chain.signer().key_id
     }
 
     pub(crate) fn signer(&self) -> CaSigner<'_> {
         CaSigner {
             key: &self.key,
-            name: &self.info.subject_der,
-            key_id: &self.subject_key_id,
+            name: &self.issuer_info().subject_der,
+            key_id: self.subject_key_id(),
         }
     }
 

@@ -104,7 +104,7 @@ fn expected<'a>(
         spki_der: request.spki_der(),
         subject_key_id: key_id(request.key().der_bytes()),
         issuer_der: &root.issuer_info().subject_der,
-        authority_key_id: &root.subject_key_id,
+        authority_key_id: root.subject_key_id(),
         signature: "1.2.840.10045.4.3.2",
         origin: Origin::Own,
     }

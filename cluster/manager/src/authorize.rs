@@ -366,11 +366,7 @@ mod tests {
         let key = PublicKeyDigest::of_spki(&target.issuer_info().public_key_der);
         let mut cluster = Cluster::clone(world.state.cluster().unwrap());
         cluster.root_ca.get_or_insert_default().ca_cert = root().cert_pem().into();
-        let new = NewRoot {
-            cert_pem: target.cert_pem().to_owned(),
-            key_pem: String::new().into(),
-            cross_signed_pem: String::new(),
-        };
+        let new = NewRoot::from(&target);
         let at = timestamp(now());
         start_rotation(&mut cluster, &new, RotationOptions::default(), at);
         let update = |cluster: &Cluster| {

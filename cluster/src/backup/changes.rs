@@ -222,7 +222,7 @@ fn listing<'a>(message: &str, mut names: impl Iterator<Item = &'a str>) -> Optio
 
 #[cfg(test)]
 mod tests {
-    use waxseal_ca::authority::rotation::NewRoot;
+    use waxseal_ca::{RootAuthority, authority::rotation::NewRoot};
 
     use super::*;
     use crate::{
@@ -382,11 +382,8 @@ mod tests {
         ] {
             assert!(changes.contains(text), "{text}: {changes}");
         }
-        let new = NewRoot {
-            cert_pem: "generated".into(),
-            key_pem: String::new().into(),
-            cross_signed_pem: String::new(),
-        };
+        let root = RootAuthority::generate(time::macros::datetime!(2027-01-01 00:00 UTC));
+        let new = NewRoot::from(&root.unwrap());
         let (restored, changes) = restore(&backup, RestoredRoot::Rotated(Box::new(new)));
         let running = restored.cluster().unwrap().rotation().unwrap();
         assert!(running.compromised && running.deadline.is_none());

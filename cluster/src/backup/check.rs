@@ -117,9 +117,9 @@ fn key_problems(cluster: &Cluster, now: OffsetDateTime) -> Vec<String> {
             problems.push(format!("{what}: {error}"));
         }
     };
-    let kept = |key: &[u8]| !key.is_empty();
-    if kept(&root.ca_key) {
-        let checked = SigningCa::current(cluster).load(now);
+    let current = SigningCa::current(cluster);
+    if current.key.is_some() {
+        let checked = current.load(now);
         check(
             "the root certificate and the signing key",
             checked.map(drop),
@@ -131,7 +131,7 @@ fn key_problems(cluster: &Cluster, now: OffsetDateTime) -> Vec<String> {
             checked.map(drop).map_err(Into::into),
         );
     }
-    if let Some(next) = SigningCa::next(cluster).filter(|next| kept(next.key)) {
+    if let Some(next) = SigningCa::next(cluster).filter(|next| next.key.is_some()) {
         check(
             "the next root certificate and its key",
             next.load(now).map(drop),

@@ -4,8 +4,11 @@ use std::sync::Arc;
 
 use time::OffsetDateTime;
 use waxseal_ca::{
-    CaKind, CaValidity, IssuerInfo, PublicKeyDigest, TrustBundle, Verdict, Verifier,
-    authority::rotation::{Change, ChangeRefusal, CurrentCa, NewRoot, RequestedCa, decide_change},
+    CaChain, CaValidity, PublicKeyDigest, Signer, TrustBundle, Verdict, Verifier,
+    authority::rotation::{
+        Change, ChangeRefusal, CrossSignature, CurrentCa, NewRoot, NoCrossSignature, RequestedCa,
+        UnsignedRoot, decide_change,
+    },
     judge,
 };
 
@@ -29,6 +32,9 @@ const SHARED_ROOT: &str = "stock Docker Engines accept a manager certificate fro
     this intermediate's root, even a replaced one; if the cluster has stock engines, use a root \
     that is dedicated to the cluster";
 
+const PENDING_SIGNATURE: &str = "this plan assumes that the external CA cross-signs the new root; \
+    if it doesn't, offline Docker Engines can't follow";
+
 const REPLACE_FIRST: &str = "nodes need their current certificates to follow this change, so \
     --compromised would disconnect all of them; replace the CA without that flag, and then rotate \
     again with it";
@@ -38,28 +44,59 @@ const COMPROMISE_RUNNING: &str = "a rotation is replacing a compromised root; wa
     `--compromised`, and then rotate again with that flag";
 
 /// How the nodes get from one CA to the next.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Method {
     /// The root stays, and the nodes renew if the signer changes.
     SameRoot,
     /// The nodes renew with chains that lead to both roots, and then switch roots.
     CrossSigned,
-    /// The nodes trust both roots, renew, and then drop the old root.
-    Announced,
-    /// The root is replaced first, because nodes can't renew under the old root or don't need to.
-    Immediate,
+    /// The old root can't cross-sign the new one, for this reason. The nodes trust both roots,
+    /// renew, and then drop the old root. A stock engine that is offline can't follow.
+    Announced(NoCrossSignature),
+    /// The root is replaced before any node renews, for this reason. A stock engine can follow only
+    /// if the reason is [`ImmediateCause::SameSubjectAndKey`].
+    Immediate(ImmediateCause),
+}
+
+/// The reason that the nodes can't renew under the old root, or don't need to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ImmediateCause {
+    /// Each root verifies the other's certificates.
+    #[error("the new root has the same subject and key as the current root")]
+    SameSubjectAndKey,
+    /// A certificate in the current chain has expired.
+    #[error("the current CA has expired")]
+    Expired,
+    /// The external CA that has the current root's key no longer accepts the managers.
+    #[error("the managers' certificates for calling the external CA have expired")]
+    LockedOut,
+    /// The operator is returning to an intermediate after a restore, and every node can follow.
+    #[error("the current root is a placeholder that a restore generated")]
+    Placeholder,
+}
+
+impl Method {
+    /// Returns the reason that a new root isn't cross-signed.
+    pub fn reason(&self) -> Option<String> {
+        match self {
+            Method::SameRoot | Method::CrossSigned => None,
+            Method::Announced(reason) => Some(reason.to_string()),
+            Method::Immediate(cause) => Some(cause.to_string()),
+        }
+    }
 }
 
 /// The circumstances of a change.
 pub struct Context<'a> {
     /// The cluster object, with any new settings.
-    pub cluster: &'a Cluster,
-    /// Every node.
-    pub nodes: &'a [Arc<Node>],
-    /// True if an external CA signs, and this manager's certificate for calling it has expired.
-    pub is_locked_out: bool,
-    /// The current time.
-    pub now: OffsetDateTime,
+    cluster: &'a Cluster,
+    /// The chain of the CA that signs unless a rotation is in progress.
+    current: CaChain,
+    /// The chain that the rotation in progress is installing.
+    target: Option<CaChain>,
+    nodes: &'a [Arc<Node>],
+    is_locked_out: bool,
+    now: OffsetDateTime,
 }
 
 /// A change of the CA, and its consequences.
@@ -93,7 +130,7 @@ fn with_current<T>(cluster: &Cluster, read: impl FnOnce(&CurrentCa<'_>) -> T) ->
     let next = SigningCa::next(cluster).map(SigningCa::chain_pem);
     read(&CurrentCa {
         cert_pem: current.root,
-        key_pem: current.key,
+        key_pem: current.key.unwrap_or_default(),
         issuer_chain_pem: current.issuer_chain,
         target_pem: next.as_deref(),
         forced: cluster.root_ca().last_forced_rotation,
@@ -109,11 +146,8 @@ pub fn warnings(ca: SigningCa<'_>, now: OffsetDateTime) -> Vec<String> {
         let names = Vec::from_iter(from.map(|verifier| verifier.name())).join(" and by ");
         format!("this CA's certificates would be rejected by {names}: {objection}")
     });
-    objections.chain(shared_root(&ca.chain_pem())).collect()
-}
-
-fn shared_root(chain_pem: &[u8]) -> Option<String> {
-    (keys_in(chain_pem).len() > 1).then(|| SHARED_ROOT.to_owned())
+    let shared_root = ca.has_intermediate().then(|| SHARED_ROOT.to_owned());
+    objections.chain(shared_root).collect()
 }
 
 /// Returns the program with which a node verifies certificates, once the node has reported it.
@@ -135,6 +169,16 @@ pub fn is_signer_leaked(cluster: &Cluster) -> bool {
         || signer_key(cluster).is_some_and(|key| leaked.any(|it| it == key.as_bytes()))
 }
 
+/// Returns true if only an external CA has the current root's key, and that CA rejects this manager
+/// because the manager's certificate has expired.
+pub fn is_locked_out(
+    cluster: &Cluster,
+    own_expiry: Option<OffsetDateTime>,
+    now: OffsetDateTime,
+) -> bool {
+    SigningCa::current(cluster).key.is_none() && own_expiry.is_some_and(|end| now > end)
+}
+
 fn signer_key(cluster: &Cluster) -> Option<PublicKeyDigest> {
     PublicKeyDigest::of_certificate_pem(SigningCa::current(cluster).certificate())
 }
@@ -153,7 +197,7 @@ fn remember_leak(old: &Cluster, new: &mut Cluster) {
 /// Fails if nothing could sign under the current root.
 pub fn cancel(cluster: &Cluster, now: OffsetDateTime) -> Result<Cluster, Refusal> {
     let current = SigningCa::current(cluster);
-    if current.key.is_empty() && current.external_urls(cluster).is_empty() {
+    if current.key.is_none() && current.external_urls(cluster).is_empty() {
         return Err(Refusal::precondition(
             "the current root's external CA is no longer configured, so nothing could sign node \
              certificates",
@@ -193,75 +237,65 @@ fn inherited_options(old: &Cluster, new: &Cluster, now: OffsetDateTime) -> Rotat
     options
 }
 
-/// Checks that a new CA's chain has no leaked key. If `has_leaked` is true, the current signing key
-/// is also treated as leaked.
-fn check_leaked_keys(cluster: &Cluster, chain: &[u8], has_leaked: bool) -> Result<(), Refusal> {
-    let current = keys_in(&SigningCa::current(cluster).chain_pem());
-    let canceled =
-        <[u8; 32]>::try_from(&cluster.leaked_signer[..]).map(PublicKeyDigest::from_bytes);
-    let earlier = compromised_in_the_past(cluster).chain(canceled);
-    let earlier = earlier.filter(|key| !current.contains(key));
-    let leaked = Vec::from_iter(earlier.chain(current.first().copied().filter(|_| has_leaked)));
-    let new = CaValidity::all_from_pem(CaKind::Root, chain);
-    match new.iter().find(|ca| leaked.contains(&ca.key)) {
-        None => Ok(()),
-        Some(CaValidity { subject, .. }) => Err(Refusal::invalid(format!(
-            "the key of the CA certificate {subject:?} is marked as compromised, or would be \
-             after this change"
-        ))
-        .hint("use a chain without that key")),
+impl<'a> Context<'a> {
+    /// Parses the cluster's CAs. `nodes` lists every node. `own_expiry` is when this manager's
+    /// certificate expires.
+    ///
+    /// # Errors
+    /// Returns [`ChangeRefusal::UnreadableCurrent`].
+    pub fn new(
+        cluster: &'a Cluster,
+        nodes: &'a [Arc<Node>],
+        own_expiry: Option<OffsetDateTime>,
+        now: OffsetDateTime,
+    ) -> Result<Context<'a>, ChangeRefusal> {
+        let (current, target) = with_current(cluster, |stored| stored.chains())?;
+        Ok(Context {
+            cluster,
+            current,
+            target,
+            nodes,
+            is_locked_out: is_locked_out(cluster, own_expiry, now),
+            now,
+        })
     }
-}
 
-impl Context<'_> {
     /// Plans a change. `secrets` are for new join tokens.
     pub fn plan(&self, mut change: Change, request: Request, secrets: &TokenSecrets) -> CaChange {
-        let (cluster, running) = (self.cluster, self.cluster.rotation());
-        let chain = with_current(cluster, |current| change.cert_pem(current));
+        if let Change::Rotate(new) | Change::RotateOnceSigned(UnsignedRoot { new, .. }) =
+            &mut change
+            && lists_root(&self.cluster.trusted_roots(), new.root_pem().as_bytes())
+        {
+            new.cross_signature = CrossSignature::Unavailable(NoCrossSignature::AlreadyAnnounced);
+        }
+        let chain = change.ca().map_or(&self.current, |ca| &ca.chain);
+        let new_root = change.new_root();
         // A leaked key stays compromised, regardless of which CA replaces it. The only exception is
         // after a canceled rotation, when the operator can replace an unusable CA first.
-        let is_replaced = matches!(change, Change::Rotate(_)) || self.has_other_signer(&chain);
-        let is_inherited =
-            is_replaced && is_signer_leaked(cluster) && (running.is_some() || !self.is_unusable());
+        let has_other_signer = chain.signer().validity.key != self.current.signer().validity.key;
+        let is_inherited = (new_root.is_some() || has_other_signer)
+            && is_signer_leaked(self.cluster)
+            && (self.target.is_some() || !self.is_unusable());
         let compromised = request.compromised || is_inherited;
-        // Certificates from an earlier attempt may depend on the root staying announced.
-        let is_listed = |root: &[u8]| lists_root(&cluster.trusted_roots(), root);
-        change = match change {
-            Change::Rotate(mut new) if is_listed(new.root_pem().as_bytes()) => {
-                new.cross_signed_pem.clear();
-                Change::Rotate(new)
-            }
-            Change::RotateOnceSigned(new) if is_listed(&chain) => {
-                Change::Rotate(Box::new(new.signed(String::new())))
-            }
-            other => other,
-        };
-        let method = match &change {
-            Change::Nothing | Change::KeepRoot { .. } => Method::SameRoot,
-            Change::Continue { .. } if running.is_some_and(|rotation| rotation.is_announced()) => {
-                Method::Announced
-            }
-            Change::Continue { .. } | Change::RotateOnceSigned(_) => Method::CrossSigned,
-            Change::Rotate(new) => self.method(new, compromised),
-        };
-        let verdict = judge(&chain, &[], self.now);
-        let must_rejoin = match &change {
-            Change::Rotate(new) if !self.extends_root(new) => self.must_rejoin(method),
-            _ => Vec::new(),
-        };
-        let outcome = (self.check_outdated(&change, method, request))
-            .and_then(|()| self.check_keys(&chain, method, compromised))
+        let method = self.method(&change, compromised);
+        let must_rejoin = new_root.map_or_default(|_| self.must_rejoin(&method));
+        let is_replaced = method != Method::SameRoot || has_other_signer;
+        let verdict = chain.verdict(self.now);
+        let outcome = (self.check_outdated(&change, &method, request))
+            .and_then(|()| self.check_keys(chain, is_replaced, compromised))
             .and_then(|()| self.check_engines(&verdict))
-            .and_then(|()| self.check_stranded(&must_rejoin, request))
-            .and_then(|()| self.apply(change, method, compromised, secrets))
+            .and_then(|()| self.check_stranded(&must_rejoin, &method, request))
+            .and_then(|()| self.apply(&change, &method, compromised, secrets))
             .and_then(|new| self.set_options(new, request));
+        let is_pending = new_root.is_some_and(|new| new.cross_signature == CrossSignature::Pending);
+        let warnings = [
+            chain.has_intermediate().then(|| SHARED_ROOT.to_owned()),
+            self.expiring_root(&method),
+            is_pending.then(|| PENDING_SIGNATURE.to_owned()),
+        ];
         CaChange {
             method,
-            warnings: Vec::from_iter(
-                shared_root(&chain)
-                    .into_iter()
-                    .chain(self.expiring_root(method)),
-            ),
+            warnings: warnings.into_iter().flatten().collect(),
             verdict,
             must_rejoin,
             outcome,
@@ -281,10 +315,7 @@ impl Context<'_> {
         let root = new.root_ca.as_mut();
         match root.and_then(|root| root.root_rotation.as_mut()) {
             _ if !request.compromised => {}
-            Some(rotation) => {
-                check_leaked_keys(self.cluster, &SigningCa::of(self.cluster).chain_pem(), true)?;
-                rotation.compromised = true;
-            }
+            Some(rotation) => rotation.compromised = true,
             None if open_issuers(self.cluster).all(|past| past.target) => {
                 return Err(Refusal::precondition(
                     "the last rotation was canceled, so no key is being replaced",
@@ -292,6 +323,10 @@ impl Context<'_> {
                 .hint("run the command again without --running"));
             }
             None => mark_issuers_compromised(&mut new),
+        }
+        if request.compromised {
+            let chain = self.target.as_ref().unwrap_or(&self.current);
+            self.check_keys(chain, self.target.is_some(), true)?;
         }
         self.set_options(new, request)
     }
@@ -322,27 +357,45 @@ impl Context<'_> {
         }
     }
 
-    fn method(&self, new: &NewRoot, compromised: bool) -> Method {
-        // A root that a restore generated is only a placeholder for the operator's own CA.
-        let restored_at = self.cluster.restoration.as_ref().map(|it| it.at);
-        let replaces_stand_in = restored_at == Some(self.cluster.root_since)
-            && self.cluster.rotation().is_none()
-            && !new.issuer_chain_pem().is_empty()
-            && !compromised
-            && self.must_rejoin(Method::Immediate).is_empty();
-        if self.has_expired() || self.is_locked_out || replaces_stand_in || self.extends_root(new) {
-            Method::Immediate
-        } else if new.cross_signed_pem.is_empty() {
-            Method::Announced
-        } else {
-            Method::CrossSigned
+    fn method(&self, change: &Change, compromised: bool) -> Method {
+        let new = match change {
+            Change::Nothing | Change::KeepRoot(_) => return Method::SameRoot,
+            Change::Continue(_) if self.cluster.rotation().is_some_and(|it| it.is_announced()) => {
+                return Method::Announced(NoCrossSignature::AlreadyAnnounced);
+            }
+            Change::Continue(_) => return Method::CrossSigned,
+            Change::Rotate(new) | Change::RotateOnceSigned(UnsignedRoot { new, .. }) => new,
+        };
+        match (self.immediate_cause(new, compromised), &new.cross_signature) {
+            (Some(cause), _) => Method::Immediate(cause),
+            (None, CrossSignature::Signed(_) | CrossSignature::Pending) => Method::CrossSigned,
+            (None, CrossSignature::Unavailable(reason)) => Method::Announced(reason.clone()),
         }
     }
 
-    fn expiring_root(&self, method: Method) -> Option<String> {
-        let root =
-            CaValidity::all_from_pem(CaKind::Root, SigningCa::current(self.cluster).root).pop()?;
-        (method == Method::Announced && root.needs_replacement(self.now)).then(|| {
+    fn immediate_cause(&self, new: &NewRoot, compromised: bool) -> Option<ImmediateCause> {
+        let restored_at = self.cluster.restoration.as_ref().map(|it| it.at);
+        let replaces_placeholder = restored_at == Some(self.cluster.root_since)
+            && self.target.is_none()
+            && new.ca.chain.has_intermediate()
+            && !compromised
+            && self
+                .must_rejoin(&Method::Immediate(ImmediateCause::Placeholder))
+                .is_empty();
+        if new.ca.chain.extends(&self.current) {
+            Some(ImmediateCause::SameSubjectAndKey)
+        } else if self.has_expired() {
+            Some(ImmediateCause::Expired)
+        } else if self.is_locked_out {
+            Some(ImmediateCause::LockedOut)
+        } else {
+            replaces_placeholder.then_some(ImmediateCause::Placeholder)
+        }
+    }
+
+    fn expiring_root(&self, method: &Method) -> Option<String> {
+        let root = &self.current.root().validity;
+        (matches!(method, Method::Announced(_)) && root.needs_replacement(self.now)).then(|| {
             format!(
                 "the current root {}; a stock Docker Engine that is stopped while it trusts both \
                  roots must start before then, or join again",
@@ -352,18 +405,17 @@ impl Context<'_> {
     }
 
     fn has_expired(&self) -> bool {
-        SigningCa::current(self.cluster).has_expired(self.now)
-    }
-
-    fn extends_root(&self, new: &NewRoot) -> bool {
-        super::root::extends_root(self.cluster, new)
+        self.current.has_expired(self.now)
     }
 
     /// A stock engine has no trust history, so it learns a root only from a session.
-    fn must_rejoin(&self, method: Method) -> Vec<String> {
+    fn must_rejoin(&self, method: &Method) -> Vec<String> {
         self.names(|node| {
-            let is_online = node.status().state() == NodeState::Ready;
-            let misses = method == Method::Immediate || (method == Method::Announced && !is_online);
+            let misses = match method {
+                Method::SameRoot | Method::CrossSigned => false,
+                Method::Announced(_) => node.status().state() != NodeState::Ready,
+                Method::Immediate(cause) => *cause != ImmediateCause::SameSubjectAndKey,
+            };
             let end = node.certified_until.map(|at| at.seconds);
             let is_valid = end.is_none_or(|end| self.now.unix_timestamp() <= end);
             misses && is_valid && !is_waxseal_node(node) && !is_uncertified(node)
@@ -381,16 +433,14 @@ impl Context<'_> {
     fn check_outdated(
         &self,
         change: &Change,
-        method: Method,
+        method: &Method,
         request: Request,
     ) -> Result<(), Refusal> {
         let is_safe = match change {
-            Change::Nothing | Change::Continue { .. } => true,
-            Change::KeepRoot {
-                issuer_chain_pem, ..
-            } => issuer_chain_pem.as_bytes() == self.cluster.issuer_chain,
+            Change::Nothing | Change::Continue(_) => true,
+            Change::KeepRoot(ca) => ca.chain == self.current,
             Change::Rotate(_) | Change::RotateOnceSigned(_) => {
-                request.is_routine && method == Method::CrossSigned
+                request.is_routine && *method == Method::CrossSigned
             }
         };
         let is_outdated = |level| level < RELEASE_0_5_LEVEL;
@@ -405,27 +455,40 @@ impl Context<'_> {
         .hint("upgrade those workers, remove them, or add --leave-behind to `waxseal ca rotate`"))
     }
 
-    /// Checks that the new chain has no leaked key, and that nodes can follow with `--compromised`.
-    fn check_keys(&self, chain: &[u8], method: Method, compromised: bool) -> Result<(), Refusal> {
+    /// Checks that the nodes can follow with `--compromised`, and that the new chain has no leaked
+    /// key. Unless the current signing key `is_replaced`, the flag refers only to earlier keys.
+    fn check_keys(
+        &self,
+        chain: &CaChain,
+        is_replaced: bool,
+        compromised: bool,
+    ) -> Result<(), Refusal> {
         if compromised && self.is_unusable() {
             return Err(Refusal::precondition(match self.cluster.rotation() {
                 Some(running) if running.compromised => COMPROMISE_RUNNING,
                 _ => REPLACE_FIRST,
             }));
         }
-        // If the signer doesn't change, the flag means that earlier signers' keys have leaked.
-        let is_replaced = method != Method::SameRoot || self.has_other_signer(chain);
-        check_leaked_keys(self.cluster, chain, compromised && is_replaced)
+        let canceled = <[u8; 32]>::try_from(&self.cluster.leaked_signer[..]);
+        let earlier =
+            compromised_in_the_past(self.cluster).chain(canceled.map(PublicKeyDigest::from_bytes));
+        let earlier = earlier.filter(|key| self.current.validities().all(|ca| ca.key != *key));
+        let current = (compromised && is_replaced).then_some(self.current.signer().validity.key);
+        let leaked = Vec::from_iter(earlier.chain(current));
+        match chain.validities().find(|ca| leaked.contains(&ca.key)) {
+            None => Ok(()),
+            Some(CaValidity { subject, .. }) => Err(Refusal::invalid(format!(
+                "the key of the CA certificate {subject:?} is marked as compromised, or would be \
+                 after this change"
+            ))
+            .hint("use a chain without that key")),
+        }
     }
 
     /// Returns true if the nodes can't renew with their current certificates.
     fn is_unusable(&self) -> bool {
         let cas = node_cas(self.cluster);
         self.is_locked_out || cas.iter().any(|ca| ca.validity.has_expired(self.now))
-    }
-
-    fn has_other_signer(&self, chain: &[u8]) -> bool {
-        PublicKeyDigest::of_certificate_pem(chain) != signer_key(self.cluster)
     }
 
     fn check_engines(&self, verdict: &Verdict) -> Result<(), Refusal> {
@@ -445,13 +508,19 @@ impl Context<'_> {
         nodes.is_empty() || request.leaves_behind || self.has_expired()
     }
 
-    fn check_stranded(&self, nodes: &[String], request: Request) -> Result<(), Refusal> {
+    fn check_stranded(
+        &self,
+        nodes: &[String],
+        method: &Method,
+        request: Request,
+    ) -> Result<(), Refusal> {
         if self.may_strand(nodes, request) {
             return Ok(());
         }
         Err(Refusal::precondition(format!(
-            "the new root can't be cross-signed, so these nodes would have to join again: {}",
-            nodes.join(", ")
+            "the new root can't be cross-signed, so these nodes would have to join again: {}; {}",
+            nodes.join(", "),
+            method.reason().unwrap_or_default()
         ))
         .hint(
             "start the ones that are offline, remove them, or add --leave-behind to `waxseal ca \
@@ -459,10 +528,20 @@ impl Context<'_> {
         ))
     }
 
+    fn check_can_call(&self, signer: &Signer) -> Result<(), Refusal> {
+        if matches!(signer, Signer::External) && (self.has_expired() || self.is_locked_out) {
+            return Err(Refusal::precondition(
+                "the managers have no valid certificates with which to call an external CA",
+            )
+            .hint("first run `waxseal ca rotate --generate`, and then run this command again"));
+        }
+        Ok(())
+    }
+
     fn apply(
         &self,
-        change: Change,
-        method: Method,
+        change: &Change,
+        method: &Method,
         compromised: bool,
         secrets: &TokenSecrets,
     ) -> Result<Cluster, Refusal> {
@@ -473,37 +552,25 @@ impl Context<'_> {
         };
         match change {
             Change::Nothing => {}
-            // Only a preview lacks the signature.
-            Change::RotateOnceSigned(new) => {
-                start_rotation(&mut cluster, &new.signed(String::new()), options, now);
-            }
-            Change::KeepRoot {
-                key_pem,
-                issuer_chain_pem,
-            } => change_issuer(&mut cluster, &key_pem, &issuer_chain_pem, compromised, now),
-            Change::Continue { key_pem } => {
+            Change::KeepRoot(ca) => change_issuer(&mut cluster, ca, compromised, now),
+            Change::Continue(ca) => {
                 let root = cluster.root_ca.as_mut();
                 if let Some(rotation) = root.and_then(|root| root.root_rotation.as_mut()) {
-                    rotation.ca_key = key_pem.as_bytes().to_vec();
+                    rotation.ca_key = ca.signer.stored_key().to_vec();
                     rotation.compromised |= compromised;
                 }
             }
-            Change::Rotate(new) if method != Method::Immediate => {
-                start_rotation(&mut cluster, &new, options, now);
+            Change::Rotate(new) | Change::RotateOnceSigned(UnsignedRoot { new, .. }) => {
+                if let Method::Immediate(cause) = *method {
+                    self.check_can_call(&new.ca.signer)?;
+                    let keeps_key = cause == ImmediateCause::SameSubjectAndKey;
+                    replace_root(&mut cluster, &new.ca, keeps_key, secrets, compromised, now);
+                } else {
+                    start_rotation(&mut cluster, new, options, now);
+                }
             }
-            Change::Rotate(new)
-                if new.key_pem.is_empty() && (self.has_expired() || self.is_locked_out) =>
-            {
-                return Err(Refusal::precondition(
-                    "the managers have no valid certificates with which to call an external CA",
-                )
-                .hint(
-                    "first run `waxseal ca rotate --generate`, and then run this command again",
-                ));
-            }
-            Change::Rotate(new) => replace_root(&mut cluster, &new, secrets, compromised, now),
         }
-        if let (Method::Announced, Err(error)) = (
+        if let (Method::Announced(_), Err(error)) = (
             method,
             TrustBundle::from_pem(&cluster.trusted_roots(), self.now),
         ) {
@@ -515,14 +582,6 @@ impl Context<'_> {
         cluster.signer_trouble = None;
         Ok(cluster)
     }
-}
-
-fn keys_in(chain_pem: &[u8]) -> Vec<PublicKeyDigest> {
-    let certificates = IssuerInfo::all_from_pem(chain_pem).unwrap_or_default();
-    let keys = certificates
-        .iter()
-        .map(|issuer| PublicKeyDigest::of_spki(&issuer.public_key_der));
-    keys.collect()
 }
 
 #[cfg(test)]

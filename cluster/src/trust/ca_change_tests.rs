@@ -8,8 +8,8 @@ use rcgen::{
 };
 use time::Duration;
 use waxseal_ca::{
-    BundleDigest, CertificateExpiry, Csr, JoinToken, JoinTokens, LiveTls, NodeKey, NodeProfile,
-    Purpose, Role, RootAuthority, Serial,
+    BundleDigest, CertificateExpiry, Csr, IssuerInfo, JoinToken, JoinTokens, LiveTls, NodeCa,
+    NodeKey, NodeProfile, Purpose, Role, RootAuthority, Serial,
     authority::rotation::{self, Action},
     chain_from_pem,
     test_util::ManualClock,
@@ -209,26 +209,26 @@ impl World {
         ca: &RootAuthority,
         request: Request,
     ) -> Result<CaChange, ChangeRefusal> {
-        let (cluster, new) = (self.cluster(), NewRoot::from(ca));
-        let key = if is_external(kind) { "" } else { &new.key_pem };
-        let wanted = RequestedCa::read(new.cert_pem.as_bytes(), key.as_bytes(), 0)?;
+        let (cluster, new) = (self.cluster(), NodeCa::from(ca));
+        let key = if is_external(kind) {
+            &[]
+        } else {
+            new.signer.stored_key()
+        };
+        let wanted = RequestedCa::read(new.chain.pem().as_bytes(), key, 0)?;
         let change = match decide(&cluster, &wanted, NOW)? {
-            Change::RotateOnceSigned(new) => {
-                let signed = match self.ca_of(SigningCa::current(&cluster).root) {
-                    (Kind::External, old) => old.cross_sign(ca.trust(), NOW).unwrap(),
-                    _ => String::new(),
-                };
-                Change::Rotate(Box::new(new.signed(signed)))
-            }
+            Change::RotateOnceSigned(new) => Change::Rotate(new.signed(
+                match self.ca_of(SigningCa::current(&cluster).root) {
+                    (Kind::External, old) => {
+                        CrossSignature::Signed(old.cross_sign(ca.trust(), NOW).unwrap())
+                    }
+                    _ => CrossSignature::Unavailable(unwilling()),
+                },
+            )),
             other => other,
         };
-        let context = Context {
-            cluster: &cluster,
-            nodes: &Vec::from_iter(self.state.nodes().cloned()),
-            is_locked_out: false,
-            now: NOW,
-        };
-        Ok(context.plan(change, request, &SECRETS))
+        let nodes = Vec::from_iter(self.state.nodes().cloned());
+        Ok(Context::new(&cluster, &nodes, None, NOW)?.plan(change, request, &SECRETS))
     }
 
     fn start(&mut self, kind: Kind, ca: RootAuthority, request: Request) -> Method {
@@ -431,9 +431,18 @@ fn expected_method(from: Kind, to: Kind) -> Method {
     match from {
         Kind::CompanyIntermediate if to == from => Method::SameRoot,
         Kind::Generated | Kind::OwnRoot => Method::CrossSigned,
-        Kind::External if is_root && !is_external(to) => Method::CrossSigned,
-        _ => Method::Announced,
+        Kind::PathLengthZero => Method::Announced(NoCrossSignature::PathLength),
+        Kind::CompanyIntermediate | Kind::OtherIntermediate | Kind::DeepIntermediate => {
+            Method::Announced(NoCrossSignature::OfflineKey)
+        }
+        _ if !is_root || is_external(to) => Method::Announced(NoCrossSignature::NoRequest),
+        Kind::External => Method::CrossSigned,
+        Kind::UnwillingExternal => Method::Announced(unwilling()),
     }
+}
+
+fn unwilling() -> NoCrossSignature {
+    NoCrossSignature::ExternalCa("unknown profile".to_owned())
 }
 
 fn for_every_pair(test: impl Fn(&mut World, Kind, &Ca, bool)) {
@@ -567,7 +576,7 @@ fn an_offline_engine_needs_the_flag_and_is_awaited_only_if_it_left_after_the_sta
 fn a_new_intermediate_under_the_old_root_inherits_a_reported_leak() {
     let (company, kind) = (Ca::new("company", None), Kind::CompanyIntermediate);
     let mut world = World::new(kind, create(kind, "leaked", &company), 1);
-    let leaked = keys_in(&world.cluster().issuer_chain)[0];
+    let leaked = signer_key(&world.cluster()).unwrap();
     world.start(
         Kind::Generated,
         create(Kind::Generated, "", &company),
@@ -680,13 +689,9 @@ fn command(world: &mut World, ca: Option<(Kind, RootAuthority)>, request: Reques
             world.cas.push((kind, ca));
             outcome
         }
-        None => Context {
-            cluster: &cluster,
-            nodes: &[],
-            is_locked_out: false,
-            now: NOW,
-        }
-        .adjust(request),
+        None => Context::new(&cluster, &[], None, NOW)
+            .unwrap()
+            .adjust(request),
     };
     world.state.set_cluster(outcome.unwrap());
 }
@@ -765,6 +770,63 @@ fn any_two_commands_end_by_the_same_rule_for_every_kind_of_ca() {
         assert_eq!(change_policy::running(&finished), None);
         let is_marked = compromised_in_the_past(&finished).any(|key| key == first_key);
         assert!(is_marked || !is_first_key_leaked, "the leak was forgotten");
+    }
+}
+
+#[test]
+fn a_running_change_is_not_marked_as_compromised_while_the_ca_is_unusable() {
+    let company = Ca::new("company", None);
+    // The test CAs expire in 4096, and generated roots before that.
+    let expired = time::macros::datetime!(5000-01-01 00:00 UTC);
+    for (seed, kind) in (0..).zip(KINDS) {
+        let mut world = World::new(kind, create(kind, "first", &company), seed);
+        world.start(kind, create(kind, "second", &company), request(false));
+        let cluster = world.cluster();
+        let error = |own_expiry, now, request| {
+            let context = Context::new(&cluster, &[], Some(own_expiry), now).unwrap();
+            context.adjust(request).err().map(|it| it.to_string())
+        };
+        let rejected = Some(REPLACE_FIRST.to_owned());
+        assert_eq!(error(expired, expired, request(true)), rejected, "{kind:?}");
+        let locked_out = error(NOW - Duration::SECOND, NOW, request(true));
+        assert_eq!(
+            locked_out,
+            rejected.filter(|_| is_external(kind)),
+            "{kind:?}"
+        );
+        assert_eq!(error(expired, expired, request(false)), None, "{kind:?}");
+        assert_eq!(error(NOW, NOW, request(true)), None, "{kind:?}");
+    }
+}
+
+#[test]
+fn an_unreadable_chain_is_not_treated_as_a_chain_without_keys() {
+    let (company, kind) = (Ca::new("company", None), Kind::CompanyIntermediate);
+    let mut world = World::new(kind, create(kind, "first", &company), 1);
+    let mut cluster = world.cluster();
+    cluster.issuer_chain.drain(100..110);
+    world.state.set_cluster(cluster.clone());
+    let next = create(kind, "second", &company);
+    for refusal in [
+        world.plan(kind, &next, request(true)).err(),
+        Context::new(&cluster, &[], None, NOW).err(),
+    ] {
+        std::assert_matches!(refusal, Some(ChangeRefusal::UnreadableCurrent(_)));
+    }
+}
+
+#[test]
+fn a_preview_without_the_key_is_not_mistaken_for_an_external_ca() {
+    let world = World::new(Kind::Generated, RootAuthority::generate(NOW).unwrap(), 1);
+    let (cluster, expired) = (world.cluster(), NOW + 8000 * Duration::DAY);
+    let next = Ca::new("next", None).chain;
+    let external = || RequestedCa::read(next.as_bytes(), b"", 0).unwrap();
+    for (wanted, is_possible) in [(external(), false), (external().assume_key(), true)] {
+        let change = decide(&cluster, &wanted, expired).unwrap();
+        let context = Context::new(&cluster, &[], None, expired).unwrap();
+        let change = context.plan(change, request(false), &SECRETS);
+        assert_eq!(change.method, Method::Immediate(ImmediateCause::Expired));
+        assert_eq!(change.outcome.is_ok(), is_possible);
     }
 }
 

@@ -4,7 +4,10 @@ use proptest::{
     test_runner::{Config, RngSeed},
 };
 use time::OffsetDateTime;
-use waxseal_ca::{NodeIdentity, Role, RootAuthority, Serial, authority::rotation::NewRoot};
+use waxseal_ca::{
+    NodeIdentity, Role, RootAuthority, Serial,
+    authority::rotation::{CrossSignature, NewRoot},
+};
 
 use super::*;
 use crate::{
@@ -104,13 +107,11 @@ fn revoke(state: &mut State, number: u8) {
 
 fn start(state: &mut State, compromised: bool, is_announced: bool) {
     let root = RootAuthority::generate(NOW).unwrap();
-    // Nothing here verifies the cross-signature.
-    let cross_signed = if is_announced { "" } else { root.cert_pem() };
-    let new = NewRoot {
-        cert_pem: root.cert_pem().to_owned(),
-        key_pem: root.key_pem(),
-        cross_signed_pem: cross_signed.to_owned(),
-    };
+    let mut new = NewRoot::from(&root);
+    if !is_announced {
+        // Nothing here verifies the cross-signature.
+        new.cross_signature = CrossSignature::Signed(root.cert_pem().to_owned());
+    }
     let options = RotationOptions {
         compromised,
         ..RotationOptions::default()

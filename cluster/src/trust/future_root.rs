@@ -5,7 +5,7 @@
 //! can't tell these apart, so the leader cancels only when it has evidence.
 
 use time::{Duration, OffsetDateTime};
-use waxseal_ca::{CaKind, CaValidity, PublicKeyDigest};
+use waxseal_ca::{CaChain, PublicKeyDigest};
 
 use super::{
     ca_change::is_signer_leaked,
@@ -37,17 +37,13 @@ pub struct ClockEvidence {
 impl FutureRoot {
     /// Returns `None` if there is no such rotation, or if canceling it wouldn't help.
     pub fn find(cluster: &Cluster, now: OffsetDateTime) -> Option<FutureRoot> {
-        let start = |pem: &[u8]| {
-            let all = CaValidity::all_from_pem(CaKind::Root, pem);
-            all.iter().map(|ca| ca.not_before).max()
-        };
-        let (next, current) = (SigningCa::next(cluster)?, SigningCa::current(cluster));
-        let cross_signed = start(&cluster.rotation()?.cross_signed_ca_cert);
-        let valid_from = start(&next.chain_pem()).max(cross_signed)?;
-        (valid_from > now + TOLERATED_WAIT
-            && start(&current.chain_pem())? <= now
-            && !current.has_expired(now))
-        .then_some(FutureRoot { valid_from })
+        let start = |chain: &CaChain| chain.validities().map(|ca| ca.not_before).max();
+        let next = SigningCa::next(cluster)?.chain().ok()?;
+        let current = SigningCa::current(cluster).chain().ok()?;
+        let cross_signed = CaChain::from_pem(&cluster.rotation()?.cross_signed_ca_cert).ok();
+        let valid_from = start(&next).max(cross_signed.as_ref().and_then(start))?;
+        (valid_from > now + TOLERATED_WAIT && start(&current)? <= now && !current.has_expired(now))
+            .then_some(FutureRoot { valid_from })
     }
 
     /// Returns true if the leader must cancel the rotation without waiting for an operator.

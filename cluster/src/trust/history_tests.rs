@@ -84,11 +84,7 @@ fn happen(state: &mut State, event: Event) -> bool {
         }
         Event::Rotate { compromised } => update(state, |cluster| {
             let root = RootAuthority::generate(NOW).unwrap();
-            let new = NewRoot {
-                cert_pem: root.cert_pem().to_owned(),
-                key_pem: root.key_pem(),
-                cross_signed_pem: String::new(),
-            };
+            let new = NewRoot::from(&root);
             start_rotation(
                 cluster,
                 &new,

@@ -3,8 +3,8 @@
 use prost_types::Timestamp;
 use time::OffsetDateTime;
 use waxseal_ca::{
-    BundleDigest, CaKind, CaValidity, CertificateExpiry, IssuerInfo, IssuerRules, JoinToken,
-    JoinTokens, PublicKeyDigest, Role, TOKEN_SECRET_BYTES, authority::rotation::NewRoot,
+    BundleDigest, CaKind, CaValidity, CertificateExpiry, IssuerRules, JoinToken, JoinTokens,
+    NodeCa, PublicKeyDigest, Role, Signer, TOKEN_SECRET_BYTES, authority::rotation::NewRoot,
 };
 
 use super::{
@@ -32,19 +32,12 @@ const MAX_PAST_TARGETS: usize = 64;
 pub type TokenSecrets = [[u8; TOKEN_SECRET_BYTES]; 2];
 
 /// Changes the CA that signs node certificates, keeps the root, and aborts any rotation in
-/// progress. `chain_pem` leads from the new issuer to the root, and is empty if the root itself
-/// signs. `key_pem` is the issuer's key, and is empty for an external CA.
+/// progress.
 ///
 /// The previous issuer's certificates stay valid until [`finish_rotation`].
-pub fn change_issuer(
-    cluster: &mut Cluster,
-    key_pem: &str,
-    chain_pem: &str,
-    compromised: bool,
-    now: Timestamp,
-) {
+pub fn change_issuer(cluster: &mut Cluster, ca: &NodeCa, compromised: bool, now: Timestamp) {
     let old = past_issuer(trusted_issuer(cluster), now);
-    replace_issuer(cluster, old, key_pem, chain_pem, compromised, now);
+    replace_issuer(cluster, old, ca, compromised, now);
 }
 
 /// Returns PEM that starts with the CA that signs unless a rotation is in progress.
@@ -55,24 +48,23 @@ fn trusted_issuer(cluster: &Cluster) -> &[u8] {
 fn replace_issuer(
     cluster: &mut Cluster,
     old: PastIssuer,
-    key_pem: &str,
-    chain_pem: &str,
+    ca: &NodeCa,
     compromised: bool,
     now: Timestamp,
 ) {
     // 1. Abort any rotation, which records that rotation's new root, and install the new issuer.
     abort_rotation(cluster, now);
-    chain_pem.as_bytes().clone_into(&mut cluster.issuer_chain);
+    cluster.issuer_chain = ca.chain.issuer_chain_pem().into();
     // Errors from the previous external CA no longer matter.
     cluster.signer_trouble = None;
     let root = cluster.root_ca.get_or_insert_default();
-    key_pem.as_bytes().clone_into(&mut root.ca_key);
+    ca.signer.stored_key().clone_into(&mut root.ca_key);
     // 2. The current issuer must not be listed as a previous issuer.
-    let after = PublicKeyDigest::of_certificate_pem(signing_certificate(cluster));
-    if old.key != after.map_or_else(Vec::new, |key| key.as_bytes().to_vec()) {
+    let after = ca.chain.signer().validity.key;
+    if old.key != after.as_bytes() {
         record_issuer(cluster, old);
     }
-    forget_issuer(cluster, after);
+    forget_issuer(cluster, Some(after));
     if compromised {
         mark_issuers_compromised(cluster);
     }
@@ -230,8 +222,7 @@ pub fn node_certificate_expiry(cluster: &Cluster) -> CertificateExpiry {
 fn pinned_issuers(cluster: &Cluster) -> Option<Vec<PublicKeyDigest>> {
     let is_other = |past: &PastIssuer| !past.target || !(past.closed || past.root.is_empty());
     let cas = [SigningCa::current(cluster), SigningCa::of(cluster)];
-    if cas.iter().all(|ca| ca.issuer_chain.is_empty()) && !cluster.past_issuers.iter().any(is_other)
-    {
+    if !cas.iter().any(|ca| ca.has_intermediate()) && !cluster.past_issuers.iter().any(is_other) {
         return None;
     }
     let past = cluster.past_issuers.iter().filter(|past| !past.closed);
@@ -291,14 +282,13 @@ pub fn start_rotation(
     now: Timestamp,
 ) {
     abort_rotation(cluster, now);
-    let key = PublicKeyDigest::of_certificate_pem(new.cert_pem.as_bytes());
-    forget_issuer(cluster, key);
+    forget_issuer(cluster, Some(new.ca.chain.signer().validity.key));
     let root = cluster.root_ca.get_or_insert_default();
     root.root_rotation = Some(RootRotation {
         ca_cert: new.root_pem().into(),
         issuer_chain: new.issuer_chain_pem().into(),
-        ca_key: new.key_pem.as_bytes().to_vec(),
-        cross_signed_ca_cert: new.cross_signed_pem.as_bytes().to_vec(),
+        ca_key: new.ca.signer.stored_key().to_vec(),
+        cross_signed_ca_cert: new.cross_signature.stored_pem().into(),
         started_at: Some(now),
         deadline: options.deadline,
         laggards: options.laggards.into(),
@@ -309,30 +299,23 @@ pub fn start_rotation(
 }
 
 /// Replaces the root at once, without cross-signing. Waxseal nodes follow through the trust
-/// history. Other nodes can follow only if the new root [extends](extends_root) the old one.
+/// history. Other nodes can follow only if the new root `keeps_key`, and also the old root's subject.
 pub(crate) fn replace_root(
     cluster: &mut Cluster,
-    new: &NewRoot,
+    new: &NodeCa,
+    keeps_key: bool,
     secrets: &TokenSecrets,
     compromised: bool,
     now: Timestamp,
 ) {
-    let keeps_key = extends_root(cluster, new);
     let old_issuer = past_issuer(trusted_issuer(cluster), now);
-    let old_cert = install_root(cluster, new.root_pem().into(), secrets);
-    replace_issuer(
-        cluster,
-        old_issuer,
-        &new.key_pem,
-        new.issuer_chain_pem(),
-        compromised,
-        now,
-    );
+    let old_cert = install_root(cluster, new.chain.root_pem().into(), secrets);
+    replace_issuer(cluster, old_issuer, new, compromised, now);
     if !keeps_key {
         retire_root(cluster, old_cert, Vec::new(), compromised, now);
     }
     let settings = cluster.spec.as_mut().and_then(|it| it.ca_config.as_mut());
-    if let Some(settings) = settings.filter(|_| !new.key_pem.is_empty()) {
+    if let Some(settings) = settings.filter(|_| matches!(new.signer, Signer::Local(_))) {
         settings.external_cas.clear();
     }
     pin_join_tokens(cluster);
@@ -348,13 +331,6 @@ pub(crate) fn replace_unusable_root(cluster: &mut Cluster, root: RootCa, now: Ti
     if let Some(old) = cluster.root_ca.replace(root) {
         retire_root(cluster, old.ca_cert.clone(), Vec::new(), false, now);
     }
-}
-
-/// Returns true if a CA's root has the same subject and key as the cluster's root.
-pub(crate) fn extends_root(cluster: &Cluster, new: &NewRoot) -> bool {
-    let [old, new] = [SigningCa::current(cluster).root, new.root_pem().as_bytes()]
-        .map(|pem| IssuerInfo::all_from_pem(pem).unwrap_or_default());
-    new.iter().any(|issuer| old.contains(issuer))
 }
 
 /// Finishes any CA change, so that only the new issuer is accepted. A root rotation also switches

@@ -1,19 +1,39 @@
-use waxseal_ca::RootAuthority;
+use waxseal_ca::{CaChain, RootAuthority, authority::rotation::CrossSignature};
 
 use super::*;
 use crate::objects::SignerTrouble;
 use crate::testing::{at, bootstrapped};
 
+fn generated() -> RootAuthority {
+    RootAuthority::generate(time::macros::datetime!(2027-01-01 00:00 UTC)).unwrap()
+}
+
+/// Returns a CA with a placeholder for its key.
+fn ca(chain_pem: &[u8], key: &str) -> NodeCa {
+    NodeCa {
+        chain: CaChain::from_pem(chain_pem).unwrap(),
+        signer: Signer::from_stored(key.as_bytes()),
+    }
+}
+
+fn cross_signed(root: &RootAuthority) -> NewRoot {
+    NewRoot {
+        ca: ca(root.cert_pem().as_bytes(), "key"),
+        cross_signature: CrossSignature::Signed("cross".into()),
+    }
+}
+
+fn sign_with(cluster: &mut Cluster, key: &str, issuers: &str, compromised: bool, now: Timestamp) {
+    let chain = [issuers.as_bytes(), &cluster.root_ca().ca_cert].concat();
+    change_issuer(cluster, &ca(&chain, key), compromised, now);
+}
+
 fn rotating(compromised: bool) -> Cluster {
     let mut cluster = Cluster::clone(bootstrapped().cluster().unwrap());
     let root = cluster.root_ca.as_mut().unwrap();
-    root.ca_cert = b"old".to_vec();
+    root.ca_cert = generated().cert_pem().into();
     root.last_forced_rotation = 3;
-    let new = NewRoot {
-        cert_pem: "new".into(),
-        key_pem: "key".to_owned().into(),
-        cross_signed_pem: "cross".into(),
-    };
+    let new = cross_signed(&generated());
     let options = RotationOptions {
         compromised,
         ..RotationOptions::default()
@@ -31,10 +51,8 @@ fn finished(cluster: &Cluster) -> Cluster {
 fn a_rotation_changes_the_issuer_first_and_trust_and_tokens_last() {
     let cluster = rotating(false);
     let root = cluster.root_ca.as_ref().unwrap();
-    assert_eq!(
-        (root.ca_cert.as_slice(), signing_certificate(&cluster)),
-        (&b"old"[..], &b"new"[..])
-    );
+    let (old, new) = (&root.ca_cert[..], &cluster.rotation().unwrap().ca_cert[..]);
+    assert!(old != new && signing_certificate(&cluster) == new);
     assert_eq!(
         root.join_tokens,
         bootstrapped()
@@ -50,20 +68,17 @@ fn a_rotation_changes_the_issuer_first_and_trust_and_tokens_last() {
     let root = after.root_ca.as_ref().unwrap();
     assert_eq!(
         (root.ca_cert.as_slice(), root.ca_key.as_slice()),
-        (&b"new"[..], &b"key"[..])
+        (new, &b"key"[..])
     );
     assert_eq!(root.last_forced_rotation, 3);
-    assert_eq!(root.ca_cert_hash, BundleDigest::of(b"new").to_string());
+    assert_eq!(root.ca_cert_hash, BundleDigest::of(new).to_string());
     let tokens = root.join_tokens.clone().unwrap();
     let tokens = JoinTokens::parse(&tokens.worker, &tokens.manager).unwrap();
-    assert_eq!(
-        tokens.token(Role::Manager).digest(),
-        BundleDigest::of(b"new")
-    );
+    assert_eq!(tokens.token(Role::Manager).digest(), BundleDigest::of(new));
     let past = &after.past_roots[0];
     assert_eq!(
         (past.ca_cert.as_slice(), past.cross_signed.as_slice()),
-        (&b"old"[..], &b"cross"[..])
+        (old, &b"cross"[..])
     );
     assert_eq!(
         (past.retired_at, after.root_since),
@@ -86,29 +101,29 @@ fn former_issuers_below_the_same_root_stay_accepted() {
     let issuer = |cluster: &Cluster| crate::signing_issuer(cluster, now);
     assert_eq!(pinned_issuers(&cluster), None);
     // Setting the root's own key again doesn't add an issuer.
-    change_issuer(&mut cluster, "again", "", true, at(1));
+    sign_with(&mut cluster, "again", "", true, at(1));
     assert_eq!(pinned_issuers(&cluster), None);
 
-    change_issuer(&mut cluster, "one", first.cert_pem(), false, at(2));
+    sign_with(&mut cluster, "one", first.cert_pem(), false, at(2));
     assert_eq!(issuer(&cluster).as_ref(), Some(first.issuer_info()));
     assert_eq!(
         pinned_issuers(&cluster),
         Some(vec![key(&first), key(&trusted)])
     );
-    change_issuer(&mut cluster, "two", second.cert_pem(), false, at(3));
+    sign_with(&mut cluster, "two", second.cert_pem(), false, at(3));
     let all = vec![key(&second), key(&trusted), key(&first)];
     assert_eq!(pinned_issuers(&cluster), Some(all));
     assert_eq!(cluster.root_ca.as_ref().unwrap().ca_key, b"two");
     // After switching back to the root itself, other CAs under it still can't admit members.
-    change_issuer(&mut cluster, "root", "", false, at(4));
+    sign_with(&mut cluster, "root", "", false, at(4));
     assert_eq!(issuer(&cluster).as_ref(), Some(trusted.issuer_info()));
     assert!(pinned_issuers(&cluster).unwrap().contains(&key(&second)));
     // An issuer that is used again is listed only once.
-    change_issuer(&mut cluster, "two", second.cert_pem(), false, at(5));
-    change_issuer(&mut cluster, "root", "", false, at(6));
+    sign_with(&mut cluster, "two", second.cert_pem(), false, at(5));
+    sign_with(&mut cluster, "root", "", false, at(6));
     assert_eq!(cluster.past_issuers.len(), 2);
     for _ in 0..MAX_PAST_ISSUERS {
-        change_issuer(&mut cluster, "next", root().cert_pem(), false, at(7));
+        sign_with(&mut cluster, "next", root().cert_pem(), false, at(7));
     }
     assert_eq!(cluster.past_issuers.len(), MAX_PAST_ISSUERS);
 }
@@ -137,11 +152,7 @@ impl Rooted {
     }
 
     fn rotate(&mut self, to: &RootAuthority, seconds: i64) {
-        let new = NewRoot {
-            cert_pem: to.cert_pem().to_owned(),
-            key_pem: "key".to_owned().into(),
-            cross_signed_pem: "cross".into(),
-        };
+        let new = cross_signed(to);
         start_rotation(
             &mut self.cluster,
             &new,
@@ -213,12 +224,10 @@ fn an_aborted_root_is_accepted_until_its_nodes_have_renewed() {
 fn an_aborted_root_with_text_around_its_pem_is_refused() {
     let (mut rooted, _) = Rooted::new();
     let target = rooted.root();
-    let new = NewRoot {
-        cert_pem: format!("Certificate: ours\n{}\nas of today\n", target.cert_pem()),
-        key_pem: String::new().into(),
-        cross_signed_pem: "cross".into(),
-    };
-    start_rotation(&mut rooted.cluster, &new, RotationOptions::default(), at(2));
+    rooted.rotate(&target, 2);
+    let root = rooted.cluster.root_ca.as_mut().unwrap();
+    root.root_rotation.as_mut().unwrap().ca_cert =
+        format!("Certificate: ours\n{}\nas of today\n", target.cert_pem()).into();
     abort_rotation(&mut rooted.cluster, at(3));
     rooted.close();
     assert_eq!(rooted.refused(), [key(&target)]);
@@ -250,7 +259,7 @@ fn an_intermediate_that_replaces_a_rotation_leaves_both_roots_accepted() {
     let (mut rooted, root) = Rooted::new();
     let (aborted, below) = (rooted.root(), rooted.root());
     rooted.rotate(&aborted, 2);
-    change_issuer(&mut rooted.cluster, "below", below.cert_pem(), false, at(3));
+    sign_with(&mut rooted.cluster, "below", below.cert_pem(), false, at(3));
     let all = vec![key(&below), key(&aborted), key(&root)];
     assert_eq!(issuer_rules(&rooted.cluster).only, Some(all));
     rooted.close();
@@ -282,7 +291,7 @@ fn a_change_of_issuer_clears_the_error_of_the_external_ca() {
     let cluster = troubled(rotating(false));
     assert_eq!(finished(&cluster).signer_trouble, None);
     let mut cluster = troubled(cluster);
-    change_issuer(&mut cluster, "key", "", false, at(7));
+    sign_with(&mut cluster, "key", "", false, at(7));
     assert_eq!(cluster.signer_trouble, None);
 }
 
@@ -316,7 +325,10 @@ fn the_record_of_past_roots_is_bounded() {
     cluster.past_roots = vec![PastRoot::default(); MAX_PAST_ROOTS];
     let after = finished(&cluster);
     assert_eq!(after.past_roots.len(), MAX_PAST_ROOTS);
-    assert_eq!(after.past_roots.last().unwrap().ca_cert, b"old");
+    assert_eq!(
+        after.past_roots.last().unwrap().ca_cert,
+        cluster.root_ca().ca_cert
+    );
 }
 
 #[test]
@@ -347,7 +359,7 @@ fn any_configured_lifetime_becomes_an_allowed_one() {
 fn finishing_a_change_under_the_same_root_closes_the_previous_issuer() {
     let (mut rooted, root) = Rooted::new();
     let below = rooted.root();
-    change_issuer(&mut rooted.cluster, "one", below.cert_pem(), false, at(2));
+    sign_with(&mut rooted.cluster, "one", below.cert_pem(), false, at(2));
     assert!(!is_closed_issuer(&rooted.cluster, &key(&root)));
     let tokens = rooted.cluster.root_ca().join_tokens.clone();
     rooted.finish();

@@ -2,8 +2,8 @@
 
 use time::OffsetDateTime;
 use waxseal_ca::{
-    CaKind, CaValidity, IssuerInfo, Problem, RootAuthority, RootAuthorityError, TrustBundle,
-    Verdict, judge,
+    CaChain, IssuerInfo, Problem, RootAuthority, RootAuthorityError, TrustBundle, Verdict,
+    import::ImportError, judge,
 };
 
 use crate::{
@@ -18,8 +18,8 @@ pub struct SigningCa<'a> {
     pub root: &'a [u8],
     /// The intermediates, starting with the signer. Empty if the root signs directly.
     pub issuer_chain: &'a [u8],
-    /// The signer's key. Empty if only an external CA has it.
-    pub key: &'a [u8],
+    /// The signer's key, unless only an external CA has it.
+    pub key: Option<&'a [u8]>,
 }
 
 impl<'a> SigningCa<'a> {
@@ -33,7 +33,7 @@ impl<'a> SigningCa<'a> {
         (cluster.root_ca.as_ref()).map_or_else(SigningCa::default, |root| SigningCa {
             root: &root.ca_cert,
             issuer_chain: &cluster.issuer_chain,
-            key: &root.ca_key,
+            key: Some(&root.ca_key[..]).filter(|key| !key.is_empty()),
         })
     }
 
@@ -42,7 +42,7 @@ impl<'a> SigningCa<'a> {
         cluster.rotation().map(|rotation| SigningCa {
             root: &rotation.ca_cert,
             issuer_chain: &rotation.issuer_chain,
-            key: &rotation.ca_key,
+            key: Some(&rotation.ca_key[..]).filter(|key| !key.is_empty()),
         })
     }
 
@@ -59,19 +59,36 @@ impl<'a> SigningCa<'a> {
         [self.issuer_chain, self.root].concat()
     }
 
+    /// Parses the whole chain.
+    ///
+    /// # Errors
+    /// Fails if any certificate is unreadable.
+    pub fn chain(self) -> Result<CaChain, ImportError> {
+        CaChain::from_pem(&self.chain_pem())
+    }
+
+    /// Returns true if an intermediate signs.
+    pub fn has_intermediate(self) -> bool {
+        !self.issuer_chain.is_empty()
+    }
+
+    /// Returns true if an external CA signs. A configured one takes precedence over the key.
+    pub fn is_external(self, cluster: &Cluster) -> bool {
+        self.key.is_none() || !self.external_urls(cluster).is_empty()
+    }
+
     /// Returns the URLs of the external CAs that sign in place of the managers. They have a root's
     /// key, so none applies while an intermediate signs.
     pub fn external_urls(self, cluster: &Cluster) -> Vec<String> {
         let settings = cluster.spec.as_ref().and_then(|it| it.ca_config.as_ref());
-        let settings = settings.filter(|_| self.issuer_chain.is_empty());
+        let settings = settings.filter(|_| !self.has_intermediate());
         let cas = settings.map_or(&[][..], |config| &config.external_cas);
         signer_urls(cas, self.root, SigningCa::current(cluster).root)
     }
 
     /// Returns true if a certificate in the chain has expired.
     pub fn has_expired(self, now: OffsetDateTime) -> bool {
-        let all = CaValidity::all_from_pem(CaKind::Intermediate, &self.chain_pem());
-        all.iter().any(|ca| ca.has_expired(now))
+        self.chain().is_ok_and(|chain| chain.has_expired(now))
     }
 
     /// Judges the chain, without signing anything. Ignores its dates, which have their own warnings.
@@ -87,9 +104,10 @@ impl<'a> SigningCa<'a> {
     /// # Errors
     /// Fails if the key doesn't match the certificate, or if the chain is not valid at `now`.
     pub fn load(self, now: OffsetDateTime) -> Result<RootAuthority, RootAuthorityError> {
+        let key = self.key.unwrap_or_default();
         match self.issuer_chain {
-            [] => RootAuthority::from_pem(self.root, self.key, now),
-            _ => RootAuthority::intermediate_from_pem(&self.chain_pem(), self.key, now),
+            [] => RootAuthority::from_pem(self.root, key, now),
+            _ => RootAuthority::intermediate_from_pem(&self.chain_pem(), key, now),
         }
     }
 }
@@ -139,11 +157,8 @@ pub fn signing_certificate(cluster: &Cluster) -> &[u8] {
 /// root that is not valid at `now`.
 pub fn signing_issuer(cluster: &Cluster, now: OffsetDateTime) -> Option<IssuerInfo> {
     let ca = SigningCa::of(cluster);
-    if !ca.issuer_chain.is_empty() {
-        return IssuerInfo::all_from_pem(ca.issuer_chain)
-            .ok()?
-            .into_iter()
-            .next();
+    if ca.has_intermediate() {
+        return Some(ca.chain().ok()?.signer().info.clone());
     }
     let root = TrustBundle::from_pem(ca.root, now).ok()?;
     Some(root.issuer_info().clone())

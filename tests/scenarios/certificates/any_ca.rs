@@ -214,7 +214,13 @@ fn replace_leaked_root(scene: &Scene) -> Result<()> {
     // 1. An online engine follows without a cross-signature.
     let flags = format!("--compromised {}", ca_flags(&next));
     all_follow(&manager, &flags, "announced")?;
-    manager.cli.ok_line(&format!("ca rotate {flags}"))?;
+    for mode in ["--plan", "--dry-run", ""] {
+        let line = format!("ca rotate {mode} {flags}");
+        let output = manager.cli.run(&Vec::from_iter(line.split_whitespace()))?;
+        let (code, text) = (output.code, output.out() + &output.err());
+        let reason = "cross-signature: the current root has a path length of 0";
+        ensure!(code == 0 && text.contains(reason), "`{line}`: {text}");
+    }
     has_followed(&manager, &engine)?;
     are_ready(&manager, 2)?;
 

@@ -10,7 +10,7 @@ use waxseal_api_types::{
     Concealed,
     ca::{
         ChangeOptions, NodeContact, NodeProgress, OpenIssuer, RootStatus, RotateRequest,
-        RotationState,
+        RotateResponse, RotationState,
     },
 };
 use waxseal_ca::{Clock, SystemClock, import};
@@ -224,9 +224,7 @@ async fn change(client: &Client, args: &RotateArgs, body: &RotateRequest) -> Res
              renewed will renew again (see `waxseal ca status`)",
         );
     }
-    client
-        .post_ignoring_response(&format!("{ROUTE}/rotate"), body)
-        .await?;
+    post_rotation(client, body).await?;
     if args.cert.is_some() {
         warn_about_ca(client).await;
     }
@@ -242,6 +240,17 @@ async fn change(client: &Client, args: &RotateArgs, body: &RotateRequest) -> Res
     }
     watch(client, args.wait.timeout).await?;
     await_renewals(client, args.wait.timeout).await
+}
+
+/// Starts or changes a rotation, and prints the reason if the new root isn't cross-signed.
+async fn post_rotation(client: &Client, body: &RotateRequest) -> Result<(), Failure> {
+    let response: RotateResponse = client
+        .post_or_default(&format!("{ROUTE}/rotate"), body)
+        .await?;
+    if let Some(reason) = response.method_reason {
+        output::note(format!("note: no cross-signature: {}", shown(&reason)));
+    }
+    Ok(())
 }
 
 async fn print_json(client: &Client, format: Format) -> Result<(), Failure> {
@@ -293,8 +302,7 @@ async fn await_renewals(client: &Client, timeout: Option<Duration>) -> Result<()
 /// Rotates the root with the default settings, unless a rotation is already in progress.
 pub(crate) async fn start_rotation(client: &Client) -> Result<(), Failure> {
     if !client.root_status().await?.rotating {
-        let (path, body) = (format!("{ROUTE}/rotate"), RotateRequest::default());
-        client.post_ignoring_response(&path, &body).await?;
+        post_rotation(client, &RotateRequest::default()).await?;
     }
     Ok(())
 }
@@ -332,9 +340,7 @@ pub(crate) async fn start_replacement(
                 .map(str::to_owned),
             ..RotateRequest::default()
         };
-        client
-            .post_ignoring_response(&format!("{ROUTE}/rotate"), &body)
-            .await?;
+        post_rotation(client, &body).await?;
     }
     Ok(())
 }

@@ -21,7 +21,7 @@ use waxseal_api_types::{
     nodes::{DaemonFile, RejoinProgress, TaskFile, TaskFiles},
 };
 use waxseal_async_impl::async_impl;
-use waxseal_ca::{JoinToken, authority::rotation::UnsignedRoot};
+use waxseal_ca::{IssuerInfo, JoinToken};
 use waxseal_cluster::{
     Applied, ChangeRecord, SignerProbe, State,
     access::LocalRegistries,
@@ -242,11 +242,12 @@ impl NodeControl for DaemonCluster {
         &self,
         urls: Vec<String>,
         root: Vec<u8>,
-        new: &UnsignedRoot,
+        request: String,
+        new: &IssuerInfo,
     ) -> Result<String, ClusterError> {
         let signer = self.0.manager()?.external_signer(urls, &root);
         let signer = signer.map_err(internal)?;
-        let signed = signer.cross_sign(new.request.clone(), &new.info, self.now());
+        let signed = signer.cross_sign(request, new, self.now());
         signed.await.map_err(internal)
     }
 

@@ -1,16 +1,16 @@
 //! Root CA changes, shared by the swarm update route and the Waxseal routes.
 
-use waxseal_ca::authority::rotation::{Change, RequestedCa};
+use waxseal_ca::authority::rotation::{Change, CrossSignature, NoCrossSignature, RequestedCa};
 use waxseal_cluster::{
     SigningCa, TokenSecrets,
     objects::Cluster as ClusterObject,
     trust::{
-        ca_change::{self, CaChange, Context},
+        ca_change::{self, CaChange, Context, Method},
         change_policy::Request,
     },
 };
 
-use super::signer::{CrossSignature, Signers};
+use super::signer::Signers;
 use crate::{
     cluster::dry_run,
     http::{
@@ -33,7 +33,7 @@ pub(crate) fn parse_requested_ca(
 }
 
 /// Applies a requested root CA change to the cluster object, which must already have the new
-/// settings. Doesn't propose anything.
+/// settings. Doesn't propose anything. Returns how the nodes follow, or `None` if the CA stays.
 ///
 /// # Errors
 /// Returns the same messages as Docker Engine where it rejects the same change.
@@ -42,17 +42,22 @@ pub(crate) async fn change_root(
     cluster: &mut ClusterObject,
     wanted: &RequestedCa,
     request: Request,
-) -> Result<(), ApiError> {
+) -> Result<Option<Method>, ApiError> {
     let mode = if dry_run::is_active() {
         Mode::Preview
     } else {
         Mode::Apply
     };
-    if let Some(change) = plan_change(api, cluster, wanted, request, mode).await? {
-        *cluster = change.outcome?;
-        cluster.root_ca.get_or_insert_default().last_forced_rotation = wanted.forced();
+    let Some(change) = plan_change(api, cluster, wanted, request, mode).await? else {
+        return Ok(None);
+    };
+    *cluster = change.outcome?;
+    cluster.root_ca.get_or_insert_default().last_forced_rotation = wanted.forced();
+    // Docker's CLI can't show the reason.
+    if let Some(reason) = change.method.reason().filter(|_| mode == Mode::Apply) {
+        tracing::warn!(%reason, "the new root is not cross-signed");
     }
-    Ok(())
+    Ok(Some(change.method))
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -74,15 +79,15 @@ pub(crate) async fn plan_change(
     mode: Mode,
 ) -> Result<Option<CaChange>, ApiError> {
     let (now, signers) = (api.node.now(), Signers { api, cluster });
-    // An external CA doesn't accept a manager whose certificate has expired.
-    let is_locked_out = SigningCa::current(cluster).key.is_empty()
-        && api.node.certificate_expiry().is_some_and(|end| now > end);
+    let own_expiry = api.node.certificate_expiry();
+    let is_locked_out = ca_change::is_locked_out(cluster, own_expiry, now);
+    let is_routine = wanted.ca().is_none();
     // 1. Decide what the request changes.
-    let change = ca_change::decide(cluster, wanted, now).map_err(ApiError::invalid_argument)?;
+    let mut change = ca_change::decide(cluster, wanted, now).map_err(ApiError::invalid_argument)?;
     // 2. If the cluster won't have the signing key, an external CA must be reachable.
     if matches!(change, Change::Nothing) {
         let signer = SigningCa::of(cluster);
-        if signer.key.is_empty() && !is_locked_out {
+        if signer.key.is_none() && !is_locked_out {
             let which = cluster.rotation().map_or("current", |_| "next");
             signers.check_reachable(signer.root, which).await?;
         }
@@ -110,55 +115,34 @@ pub(crate) async fn plan_change(
         ));
     }
     // 3. Get the current external CA's cross-signature, or else go on without one.
-    let mut warning = None;
-    let change = match change {
-        Change::RotateOnceSigned(new) => match signers.cross_sign(&new, mode).await? {
-            CrossSignature::Expected => {
-                warning = Some(
-                    "this plan assumes that the external CA cross-signs the new root; if it \
-                     doesn't, offline Docker Engines can't follow"
-                        .to_owned(),
-                );
-                Change::RotateOnceSigned(new)
-            }
-            CrossSignature::Signed(pem) => Change::Rotate(Box::new(new.signed(pem))),
-            // A routine rotation must not overrule the external CA that holds the root's key.
-            CrossSignature::Failed(problem) if wanted.cert_pem().is_empty() && !is_locked_out => {
-                let root = SigningCa::current(cluster).root;
-                signers.check_reachable(root, "current").await?;
-                return Err(ApiError::rpc(
-                    Code::Internal,
-                    format_args!(
-                        "unable to generate a cross-signed certificate for root rotation: \
-                         {problem}; to rotate without one, add --generate to `waxseal ca rotate`, \
-                         and keep its other flags"
-                    ),
-                ));
-            }
-            CrossSignature::Failed(problem) => {
-                tracing::warn!(%problem, "the external CA can't cross-sign the new root");
-                warning = Some(format!(
-                    "the external CA can't cross-sign the new root: {problem}"
-                ));
-                Change::Rotate(Box::new(new.signed(String::new())))
-            }
-        },
-        other => other,
-    };
+    if let Change::RotateOnceSigned(new) = change {
+        let signature = signers.cross_sign(&new, mode).await?;
+        // A routine rotation must not overrule the external CA that holds the root's key.
+        if let CrossSignature::Unavailable(NoCrossSignature::ExternalCa(problem)) = &signature
+            && is_routine
+            && !is_locked_out
+        {
+            let root = SigningCa::current(cluster).root;
+            signers.check_reachable(root, "current").await?;
+            return Err(ApiError::rpc(
+                Code::Internal,
+                format_args!(
+                    "unable to generate a cross-signed certificate for root rotation: {problem}; \
+                     to rotate without one, add --generate to `waxseal ca rotate`, and keep its \
+                     other flags"
+                ),
+            ));
+        }
+        change = Change::Rotate(new.signed(signature));
+    }
     let mut secrets = TokenSecrets::default();
     getrandom::fill(secrets.as_flattened_mut())
         .map_err(|_| ApiError::internal("failed to get random bytes from the system"))?;
-    let context = Context {
-        cluster,
-        nodes: &nodes,
-        is_locked_out,
-        now,
-    };
+    let context =
+        Context::new(cluster, &nodes, own_expiry, now).map_err(ApiError::invalid_argument)?;
     let request = Request {
-        is_routine: wanted.cert_pem().is_empty(),
+        is_routine,
         ..request
     };
-    let mut change = context.plan(change, request, &secrets);
-    change.warnings.extend(warning);
-    Ok(Some(change))
+    Ok(Some(context.plan(change, request, &secrets)))
 }

@@ -1,6 +1,9 @@
 //! External CAs, including those that hold the cluster's root key.
 
-use waxseal_ca::{authority::rotation::UnsignedRoot, import};
+use waxseal_ca::{
+    authority::rotation::{CrossSignature, NoCrossSignature, UnsignedRoot},
+    import,
+};
 use waxseal_cluster::{
     SignerProbe, SigningCa,
     objects::{self, Cluster as ClusterObject, external_ca::Protocol},
@@ -118,14 +121,6 @@ pub(crate) struct Signers<'a> {
     pub(crate) cluster: &'a ClusterObject,
 }
 
-/// The response to a request for a cross-signature.
-pub(super) enum CrossSignature {
-    Signed(String),
-    /// The CA is reachable, but wasn't asked.
-    Expected,
-    Failed(String),
-}
-
 impl Signers<'_> {
     fn urls(&self, root: &[u8]) -> Vec<String> {
         let ca = SigningCa {
@@ -177,7 +172,7 @@ impl Signers<'_> {
         .urls(ca.root);
         let mut added = self.urls(ca.root);
         added.retain(|item| !known.contains(item));
-        if !added.is_empty() && !ca.issuer_chain.is_empty() {
+        if !added.is_empty() && ca.has_intermediate() {
             return Err(ApiError::invalid_argument(
                 "an external CA can't sign while your intermediate does; to move to it, run \
                  `waxseal ca rotate --cert ROOT --external-ca-url URL`",
@@ -204,25 +199,25 @@ impl Signers<'_> {
         mode: Mode,
     ) -> Result<CrossSignature, ApiError> {
         let root = SigningCa::current(self.cluster).root;
-        match self.probe(self.urls(root), root).await? {
-            SignerProbe::Untrusted(cause) | SignerProbe::Unreachable(cause) => {
-                return Ok(CrossSignature::Failed(cause));
+        let (urls, node) = (self.urls(root), &self.api.node);
+        let request = new.request.clone().filter(|_| mode == Mode::Apply);
+        let problem = match (self.probe(urls.clone(), root).await?, request) {
+            (SignerProbe::Untrusted(cause) | SignerProbe::Unreachable(cause), _) => cause,
+            (SignerProbe::RejectsClient, _) => REJECTS_CLIENT.to_owned(),
+            (SignerProbe::Reachable, None) => return Ok(CrossSignature::Pending),
+            (SignerProbe::Reachable, Some(request)) => {
+                match node
+                    .cross_sign(urls, root.to_vec(), request, &new.info)
+                    .await
+                {
+                    Ok(pem) => return Ok(CrossSignature::Signed(pem)),
+                    Err(ClusterError::Internal(problem)) => problem,
+                    Err(error) => return Err(error.into()),
+                }
             }
-            SignerProbe::RejectsClient => {
-                return Ok(CrossSignature::Failed(REJECTS_CLIENT.to_owned()));
-            }
-            SignerProbe::Reachable if mode == Mode::Preview => return Ok(CrossSignature::Expected),
-            SignerProbe::Reachable => {}
-        }
-        match self
-            .api
-            .node
-            .cross_sign(self.urls(root), root.to_vec(), new)
-            .await
-        {
-            Ok(pem) => Ok(CrossSignature::Signed(pem)),
-            Err(ClusterError::Internal(problem)) => Ok(CrossSignature::Failed(problem)),
-            Err(error) => Err(error.into()),
-        }
+        };
+        Ok(CrossSignature::Unavailable(NoCrossSignature::ExternalCa(
+            problem,
+        )))
     }
 }

@@ -605,6 +605,8 @@ async fn a_root_with_an_external_key_is_rotated_with_a_signature_of_the_external
         "{}",
         response.text
     );
+    let reason = "the external CA can't cross-sign the new root: the CA is on strike";
+    assert_eq!(response.json(), json!({"method_reason": reason}));
     cluster.set_signer(true);
     assert_eq!(change_ca(&client, json!({"ForceRotate": 2})).await.0, 200);
     let rotation = root_of(&cluster).root_rotation.unwrap();

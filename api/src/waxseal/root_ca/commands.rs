@@ -3,10 +3,10 @@
 use axum::{extract::State, response::Response};
 use http::StatusCode;
 use time::{Duration, OffsetDateTime};
-use waxseal_api_types::ca::{CaVerdict, RotateRequest, RotationMethod, RotationPlan};
-use waxseal_ca::{
-    RootAuthority, Verdict, Verifier, authority::rotation::RequestedCa, import, judge,
+use waxseal_api_types::ca::{
+    CaVerdict, RotateRequest, RotateResponse, RotationMethod, RotationPlan,
 };
+use waxseal_ca::{RootAuthority, Verdict, Verifier, authority::rotation::RequestedCa};
 use waxseal_cluster::{
     Refusal, SigningCa,
     objects::{Actor, Cluster as ClusterObject, Laggards, RootRotation},
@@ -83,8 +83,12 @@ pub(super) async fn rotate(
     } else {
         Edit::Rotate(body, request)
     };
-    change(&api, actor, &edit).await?;
-    Ok(respond::empty(StatusCode::ACCEPTED))
+    let method = change(&api, actor, &edit).await?;
+    let method_reason = method.as_ref().and_then(Method::reason);
+    Ok(respond::json(
+        StatusCode::ACCEPTED,
+        &RotateResponse { method_reason },
+    )?)
 }
 
 /// Rotates a new cluster to a root whose key is held by an external CA.
@@ -100,7 +104,9 @@ pub(crate) async fn rotate_to(api: &ApiState, actor: Actor, cert: String) -> Res
         is_new_cluster: true,
         ..Request::default()
     };
-    change(api, actor, &Edit::Rotate(body, request)).await
+    change(api, actor, &Edit::Rotate(body, request))
+        .await
+        .map(drop)
 }
 
 /// Shows what [`rotate`] would do with the same request. A certificate may come without its key.
@@ -125,21 +131,18 @@ pub(super) async fn plan(
             plan.method = Some(match change.method {
                 Method::SameRoot => RotationMethod::SameRoot,
                 Method::CrossSigned => RotationMethod::CrossSigned,
-                Method::Announced => RotationMethod::Announced,
-                Method::Immediate => RotationMethod::Immediate,
+                Method::Announced(_) => RotationMethod::Announced,
+                Method::Immediate(_) => RotationMethod::Immediate,
             });
+            plan.method_reason = change.method.reason();
             plan.verdicts = verdicts(&change.verdict);
             (plan.must_rejoin, plan.warnings) = (change.must_rejoin, change.warnings);
             set_outcome(&mut plan, change.outcome);
         }
         Err(error) if error.status != StatusCode::BAD_REQUEST => return Err(error.into()),
         Err(error) => {
-            if !wanted.cert_pem().is_empty() {
-                let (cert, key) = (wanted.cert_pem().as_bytes(), body.key.0.as_bytes());
-                let key = import::signing_pair(cert, key)
-                    .map(|pair| pair.key_pem)
-                    .unwrap_or_default();
-                plan.verdicts = verdicts(&judge(cert, key.as_bytes(), now));
+            if let Some(ca) = wanted.ca() {
+                plan.verdicts = verdicts(&ca.verdict(now));
             }
             plan.error = Some(error.message);
         }
@@ -206,7 +209,7 @@ async fn apply_edit(
     api: &ApiState,
     cluster: &mut ClusterObject,
     edit: &Edit,
-) -> Result<(), ApiError> {
+) -> Result<Option<Method>, ApiError> {
     match edit {
         Edit::Rotate(body, request) => {
             let wanted = requested_ca(cluster, body, api.node.now())?;
@@ -214,7 +217,7 @@ async fn apply_edit(
         }
         Edit::Options(request) => {
             *cluster = adjust(api, cluster, *request).await??;
-            Ok(())
+            Ok(None)
         }
         Edit::Abort => {
             let is_announced = active_rotation(cluster)?.is_announced();
@@ -226,7 +229,7 @@ async fn apply_edit(
                 signers.check_reachable(current.root, "current").await?;
             }
             *cluster = canceled;
-            Ok(())
+            Ok(None)
         }
     }
 }
@@ -236,14 +239,16 @@ async fn adjust(
     cluster: &ClusterObject,
     request: Request,
 ) -> Result<Result<ClusterObject, Refusal>, ApiError> {
-    let nodes = api.read(|state| Vec::from_iter(state.nodes().cloned()));
-    let context = Context {
+    let nodes = api
+        .read(|state| Vec::from_iter(state.nodes().cloned()))
+        .await?;
+    let context = Context::new(
         cluster,
-        nodes: &nodes.await?,
-        is_locked_out: false,
-        now: api.node.now(),
-    };
-    Ok(context.adjust(request))
+        &nodes,
+        api.node.certificate_expiry(),
+        api.node.now(),
+    );
+    Ok(context.map_err(ApiError::invalid_argument)?.adjust(request))
 }
 
 fn active_rotation(cluster: &ClusterObject) -> Result<&RootRotation, ApiError> {
@@ -263,15 +268,15 @@ pub(super) async fn abort(
 }
 
 /// Applies an edit to the current cluster object, retrying on a version conflict.
-async fn change(api: &ApiState, actor: Actor, edit: &Edit) -> Result<(), ApiError> {
+async fn change(api: &ApiState, actor: Actor, edit: &Edit) -> Result<Option<Method>, ApiError> {
     for _ in 0..MAX_ATTEMPTS {
         let old = api.cluster_object().await?;
         let mut new = ClusterObject::clone(&old);
-        apply_edit(api, &mut new, edit).await?;
+        let method = apply_edit(api, &mut new, edit).await?;
         let version = version_of(old.meta.as_ref());
         match api.update_cluster(actor.clone(), new, version).await {
             Err(error) if error == ApiError::from(Refusal::Stale) => {}
-            outcome => return outcome,
+            outcome => return outcome.map(|()| method),
         }
     }
     Err(Refusal::Stale.into())

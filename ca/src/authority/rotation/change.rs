@@ -1,19 +1,16 @@
 //! Decides whether a requested CA change starts, continues, or aborts a root rotation, or just
 //! replaces the signing key.
 //!
-//! Any CA can replace any other. The current root cross-signs the new one if it can.
+//! Any CA can replace any other. [`CrossSignature`] describes what happens if the current root can't
+//! cross-sign the new one.
 
 use time::OffsetDateTime;
-use zeroize::Zeroizing;
 
+use super::cross_signature::{self, Attempt, CrossSignature, NoCrossSignature};
 use super::refusal::ChangeRefusal;
-use crate::authority::cfssl::cross_sign_request;
-use crate::authority::verdict::{Verifier, judge};
-use crate::authority::{RootAuthority, RootAuthorityError};
 use crate::import::{self, ImportError, SigningPairError};
-use crate::node::chain::IssuerInfo;
 use crate::x509::root::{MIN_ROOT_LIFETIME, TrustBundle, TrustError};
-use crate::x509::validity::{CaKind, CaValidity};
+use crate::{CaChain, IssuerInfo, NodeCa, RootAuthority, Signer, Verifier};
 
 /// Intermediates are often issued for a year or less, and they are easier to replace than roots.
 const MIN_INTERMEDIATE_LIFETIME: time::Duration = time::Duration::days(30);
@@ -29,19 +26,31 @@ pub struct CurrentCa<'a> {
     /// The operator's signing intermediate, followed by any other intermediates. Empty if the root
     /// signs directly.
     pub issuer_chain_pem: &'a [u8],
-    /// The new CA, as in [`NewRoot::cert_pem`], if a rotation is in progress.
+    /// The new CA's chain, from its signer to its root, if a rotation is in progress.
     pub target_pem: Option<&'a [u8]>,
     /// The counter value from the last forced rotation.
     pub forced: u64,
 }
 
+impl CurrentCa<'_> {
+    /// Parses the current CA's chain and, if a rotation is in progress, the new CA's chain.
+    ///
+    /// # Errors
+    /// Returns [`ChangeRefusal::UnreadableCurrent`].
+    pub fn chains(&self) -> Result<(CaChain, Option<CaChain>), ChangeRefusal> {
+        let parse = |pem: &[u8]| CaChain::from_pem(pem).map_err(ChangeRefusal::UnreadableCurrent);
+        let current = parse(&[self.issuer_chain_pem, self.cert_pem].concat())?;
+        Ok((current, self.target_pem.map(parse).transpose()?))
+    }
+}
+
 /// The new CA that an operator specified for a rotation.
 pub struct RequestedCa {
-    cert_pem: String,
-    /// The key, or its parse error. The error is reported only if the certificate is valid.
-    key_pem: Result<Zeroizing<String>, ImportError>,
+    /// `None` if the operator named no CA.
+    ca: Option<NodeCa>,
+    /// The reason that the given key is unusable. It is reported only if the certificate is valid.
+    key_error: Option<ImportError>,
     forced: u64,
-    assumes_key: bool,
 }
 
 impl RequestedCa {
@@ -54,55 +63,73 @@ impl RequestedCa {
     /// # Errors
     /// Returns a [`ChangeRefusal`] if a file contains no certificate or key.
     pub fn read(cert: &[u8], key: &[u8], forced: u64) -> Result<RequestedCa, ChangeRefusal> {
-        let (cert_pem, key_pem) = match (cert.is_empty(), key.is_empty()) {
-            (true, false) => return Err(ChangeRefusal::KeyAlone),
-            (true, true) => (String::new(), Ok(Default::default())),
-            (false, true) => {
-                let cert = import::chain_pem(cert);
-                let cert = cert.map_err(ChangeRefusal::Unreadable)?;
-                (cert, Ok(Default::default()))
-            }
-            (false, false) => {
-                let cert_alone = import::chain_pem(cert);
-                let cert_alone = cert_alone.map_err(ChangeRefusal::InvalidRoot)?;
-                match import::signing_pair(cert, key) {
-                    Ok(pair) => (pair.cert_pem, Ok(pair.key_pem)),
-                    Err(SigningPairError::Certificate(error)) => {
-                        return Err(ChangeRefusal::InvalidRoot(error));
-                    }
-                    Err(SigningPairError::Key(error)) => (cert_alone, Err(error)),
-                }
-            }
-        };
-        Ok(RequestedCa {
-            cert_pem,
-            key_pem,
+        let mut requested = RequestedCa {
+            ca: None,
+            key_error: None,
             forced,
-            assumes_key: false,
-        })
+        };
+        let (pem, signer) = match (cert, key) {
+            ([], []) => return Ok(requested),
+            ([], _) => return Err(ChangeRefusal::KeyAlone),
+            (_, []) => (
+                import::chain_pem(cert).map_err(ChangeRefusal::Unreadable)?,
+                Signer::External,
+            ),
+            _ => match import::signing_pair(cert, key) {
+                Ok(pair) => (pair.cert_pem, Signer::from_stored(pair.key_pem.as_bytes())),
+                Err(SigningPairError::Certificate(error)) => {
+                    return Err(ChangeRefusal::InvalidRoot(error));
+                }
+                Err(SigningPairError::Key(error)) => {
+                    requested.key_error = Some(error);
+                    (
+                        import::chain_pem(cert).map_err(ChangeRefusal::InvalidRoot)?,
+                        Signer::Assumed,
+                    )
+                }
+            },
+        };
+        let chain = CaChain::from_pem(pem.as_bytes()).map_err(ChangeRefusal::InvalidRoot)?;
+        requested.ca = Some(NodeCa { chain, signer });
+        Ok(requested)
     }
 
     /// Assumes that the operator will provide the missing key later. Use this only to preview a
     /// change.
     pub fn assume_key(mut self) -> RequestedCa {
-        self.assumes_key = true;
+        if let Some(NodeCa {
+            signer: signer @ Signer::External,
+            ..
+        }) = &mut self.ca
+        {
+            *signer = Signer::Assumed;
+        }
         self
+    }
+
+    /// Returns the CA that the operator named, before any checks.
+    pub fn ca(&self) -> Option<&NodeCa> {
+        self.ca.as_ref()
     }
 
     /// Returns whether the request names a CA whose key an external CA holds.
     pub fn is_external(&self) -> bool {
-        !self.cert_pem.is_empty() && !self.has_key() && !self.assumes_key
+        self.ca()
+            .is_some_and(|ca| matches!(ca.signer, Signer::External))
     }
 
     /// Returns the normalized certificates, one PEM block each, or an empty string if none was
     /// given.
     pub fn cert_pem(&self) -> &str {
-        &self.cert_pem
+        self.ca().map_or("", |ca| ca.chain.pem())
     }
 
     /// Returns whether a key was given.
     pub fn has_key(&self) -> bool {
-        !matches!(&self.key_pem, Ok(key) if key.is_empty())
+        self.key_error.is_some()
+            || self
+                .ca()
+                .is_some_and(|ca| matches!(ca.signer, Signer::Local(_)))
     }
 
     /// Loads the requested root or intermediate, or generates a root if none was given.
@@ -111,19 +138,18 @@ impl RequestedCa {
     /// Returns a [`ChangeRefusal`] if the CA can't sign node certificates or expires too soon.
     pub fn authority(&self, now: OffsetDateTime) -> Result<RootAuthority, ChangeRefusal> {
         let new = self.check(now)?;
-        check_lifetime(&new.cert_pem, now)?;
-        new.authority(now).map_err(ChangeRefusal::Unsuitable)
+        check_lifetime(&new.chain, false, now)?;
+        new.load(now).map_err(ChangeRefusal::Unsuitable)
     }
 
     /// Judges the requested CA, or generates a root if none was given.
-    fn check(&self, now: OffsetDateTime) -> Result<NewRoot, ChangeRefusal> {
-        let cert = self.cert_pem.as_bytes();
-        if cert.is_empty() {
+    fn check(&self, now: OffsetDateTime) -> Result<NodeCa, ChangeRefusal> {
+        let Some(ca) = &self.ca else {
             let generated = RootAuthority::generate(now).map_err(ChangeRefusal::Unsuitable)?;
-            return Ok(NewRoot::from(&generated));
-        }
+            return Ok(NodeCa::from(&generated));
+        };
         // For a plain root, the errors start like Docker Engine's.
-        match TrustBundle::from_pem(cert, now) {
+        match TrustBundle::from_pem(ca.chain.pem().as_bytes(), now) {
             Ok(roots) if roots.count() > 1 => return Err(ChangeRefusal::Several),
             Err(
                 error @ (TrustError::Expired { .. }
@@ -134,18 +160,14 @@ impl RequestedCa {
             }
             _ => {}
         }
-        let key = self.key_pem.as_ref();
-        let verdict = judge(cert, key.map_or(&[], |text| text.as_bytes()), now);
-        verdict.require(Verifier::Waxseal)?;
-        let new = NewRoot {
-            cert_pem: self.cert_pem.clone(),
-            key_pem: key.map_err(ChangeRefusal::from_key_error)?.clone(),
-            cross_signed_pem: String::new(),
-        };
-        if self.is_external() && !new.issuer_chain_pem().is_empty() {
+        ca.verdict(now).require(Verifier::Waxseal)?;
+        if let Some(error) = &self.key_error {
+            return Err(ChangeRefusal::from_key_error(error));
+        }
+        if self.is_external() && ca.chain.has_intermediate() {
             return Err(ChangeRefusal::ExternalIntermediate);
         }
-        Ok(new)
+        Ok(ca.clone())
     }
 
     /// Returns the forced rotation counter.
@@ -158,93 +180,87 @@ impl RequestedCa {
 pub enum Change {
     /// Nothing changes.
     Nothing,
-    /// Keep the current root and sign with this key. Aborts any rotation in progress.
-    KeepRoot {
-        /// The key in PKCS#8 PEM format. Empty for an external CA.
-        key_pem: Zeroizing<String>,
-        /// The key's intermediate followed by any other intermediates, in PEM format. Empty if the
-        /// key belongs to the root.
-        issuer_chain_pem: String,
-    },
-    /// Continue the rotation in progress with this key.
-    Continue {
-        /// The key in PKCS#8 PEM format. Empty for an external CA.
-        key_pem: Zeroizing<String>,
-    },
+    /// Keep the current root and sign with this CA. Aborts any rotation in progress.
+    KeepRoot(NodeCa),
+    /// Continue the rotation in progress, which installs this chain, with this signer.
+    Continue(NodeCa),
     /// Start a rotation, replacing any rotation in progress.
-    Rotate(Box<NewRoot>),
-    /// Start a rotation once the current root's external CA has cross-signed the new root.
-    RotateOnceSigned(Box<UnsignedRoot>),
+    Rotate(NewRoot),
+    /// Ask the current root's external CA to cross-sign the new root, and then start a rotation.
+    RotateOnceSigned(UnsignedRoot),
 }
 
 impl Change {
+    /// Returns the CA that signs after this change, or `None` if nothing changes.
+    pub fn ca(&self) -> Option<&NodeCa> {
+        match self {
+            Change::KeepRoot(ca) | Change::Continue(ca) => Some(ca),
+            _ => Some(&self.new_root()?.ca),
+        }
+    }
+
+    /// Returns the new root if this change starts a rotation.
+    pub fn new_root(&self) -> Option<&NewRoot> {
+        match self {
+            Change::Rotate(new) | Change::RotateOnceSigned(UnsignedRoot { new, .. }) => Some(new),
+            Change::Nothing | Change::KeepRoot(_) | Change::Continue(_) => None,
+        }
+    }
+
     /// Returns the chain of the CA that signs after this change, from the signer to the root.
     pub fn cert_pem(&self, current: &CurrentCa<'_>) -> Vec<u8> {
-        match self {
-            Change::Nothing => [current.issuer_chain_pem, current.cert_pem].concat(),
-            Change::KeepRoot {
-                issuer_chain_pem, ..
-            } => [issuer_chain_pem.as_bytes(), current.cert_pem].concat(),
-            Change::Continue { .. } => current.target_pem.unwrap_or_default().to_vec(),
-            Change::Rotate(new) => new.cert_pem.clone().into_bytes(),
-            Change::RotateOnceSigned(new) => new.root.cert_pem.clone().into_bytes(),
+        match self.ca() {
+            Some(ca) => ca.chain.pem().into(),
+            None => [current.issuer_chain_pem, current.cert_pem].concat(),
         }
     }
 }
 
 /// The CA that a rotation installs.
 pub struct NewRoot {
-    /// The root as a single PEM block. If an intermediate signs, its chain comes first.
-    pub cert_pem: String,
-    /// The signing key in PKCS#8 PEM format. Empty for an external CA.
-    pub key_pem: Zeroizing<String>,
-    /// The new root cross-signed by the current root, as a single PEM block. If that isn't
-    /// possible, this is empty, and nodes must trust the new root before they renew.
-    pub cross_signed_pem: String,
+    /// The new CA.
+    pub ca: NodeCa,
+    /// How nodes that trust only the current root come to accept the new CA.
+    pub cross_signature: CrossSignature,
 }
 
 impl NewRoot {
     /// Returns the root alone.
     pub fn root_pem(&self) -> &str {
-        split_last(&self.cert_pem).1
+        self.ca.chain.root_pem()
     }
 
     /// Returns the intermediates, starting with the signer. Empty if the root signs directly.
     pub fn issuer_chain_pem(&self) -> &str {
-        split_last(&self.cert_pem).0
-    }
-
-    fn authority(&self, now: OffsetDateTime) -> Result<RootAuthority, RootAuthorityError> {
-        RootAuthority::load(self.cert_pem.as_bytes(), self.key_pem.as_bytes(), now)
+        self.ca.chain.issuer_chain_pem()
     }
 }
 
 impl From<&RootAuthority> for NewRoot {
     fn from(authority: &RootAuthority) -> NewRoot {
         NewRoot {
-            cert_pem: [authority.issuer_chain_pem(), authority.cert_pem()].concat(),
-            key_pem: authority.key_pem(),
-            cross_signed_pem: String::new(),
+            ca: authority.into(),
+            cross_signature: CrossSignature::Pending,
         }
     }
 }
 
 /// A new root that an external CA has yet to cross-sign.
 pub struct UnsignedRoot {
-    root: NewRoot,
-    /// The body of the request to the external CA.
-    pub request: String,
+    /// The new root, whose signature is [`CrossSignature::Pending`].
+    pub new: NewRoot,
+    /// The body of the request to the external CA. `None` if the signer is [`Signer::Assumed`].
+    pub request: Option<String>,
     /// The subject and key that the cross-signed certificate must have.
     pub info: IssuerInfo,
 }
 
 impl UnsignedRoot {
-    /// Adds the cross-signed certificate, which the caller must have already checked. Pass an empty
-    /// string if the external CA didn't sign.
-    pub fn signed(self, cross_signed_pem: String) -> NewRoot {
+    /// Adds the external CA's response. The caller must have already checked the certificate.
+    pub fn signed(self, cross_signature: CrossSignature) -> NewRoot {
         NewRoot {
-            cross_signed_pem,
-            ..self.root
+            cross_signature,
+            ..self.new
         }
     }
 }
@@ -259,135 +275,86 @@ pub fn decide_change(
     wanted: &RequestedCa,
     now: OffsetDateTime,
 ) -> Result<Change, ChangeRefusal> {
-    let trust = TrustBundle::from_pem(current.cert_pem, now);
-    let has_expired = matches!(trust, Err(TrustError::Expired { .. }));
-    // 1. A routine rotation must not take the cluster out of the operator's PKI.
-    if wanted.cert_pem.is_empty() {
-        if wanted.forced == current.forced {
-            return Ok(Change::Nothing);
-        }
-        let next = current
-            .target_pem
-            .and_then(|pem| IssuerInfo::all_from_pem(pem).ok());
-        let has_intermediate =
-            !current.issuer_chain_pem.is_empty() || next.is_some_and(|chain| chain.len() > 1);
-        if has_intermediate && !has_expired {
-            return Err(ChangeRefusal::RootIsOffline);
-        }
+    if wanted.ca.is_none() && wanted.forced == current.forced {
+        return Ok(Change::Nothing);
     }
-    // 2. Check that the CA is usable. A root that is already trusted may stay until it expires.
-    let mut new = wanted.check(now)?;
-    let keeps_root = import::same_certificates(new.root_pem().as_bytes(), current.cert_pem);
-    let chain = new.issuer_chain_pem();
-    check_lifetime(
-        if keeps_root && !chain.is_empty() {
-            chain
-        } else {
-            &new.cert_pem
-        },
-        now,
-    )?;
+    let (chain, target) = current.chains()?;
+    let old = NodeCa {
+        chain,
+        signer: Signer::from_stored(current.key_pem),
+    };
+    let trust = TrustBundle::from_pem(current.cert_pem, now);
+    // 1. A routine rotation must not take the cluster out of the operator's PKI.
+    let has_intermediate = target
+        .iter()
+        .chain([&old.chain])
+        .any(CaChain::has_intermediate);
+    let has_expired = matches!(trust, Err(TrustError::Expired { .. }));
+    if wanted.ca.is_none() && has_intermediate && !has_expired {
+        return Err(ChangeRefusal::RootIsOffline);
+    }
+    // 2. Check that the CA is usable.
+    let ca = wanted.check(now)?;
+    let keeps_root = ca.chain.root() == old.chain.root();
+    check_lifetime(&ca.chain, keeps_root, now)?;
     // 3. A CA with the current root only changes the signer, and aborts any rotation in progress.
     if keeps_root {
-        return Ok(Change::KeepRoot {
-            issuer_chain_pem: chain.to_owned(),
-            key_pem: new.key_pem,
-        });
+        return Ok(Change::KeepRoot(ca));
     }
     // 4. Requesting the target of the rotation in progress continues that rotation.
-    let is_new = |target: &[u8]| import::same_certificates(target, new.cert_pem.as_bytes());
-    if current.target_pem.is_some_and(is_new) {
-        let key_pem = new.key_pem;
-        return Ok(Change::Continue { key_pem });
+    if target.as_ref() == Some(&ca.chain) {
+        return Ok(Change::Continue(ca));
     }
-    let Ok(trust) = trust else {
-        return Ok(Change::Rotate(Box::new(new)));
-    };
     // 5. The managers tell from a certificate's issuer key whether its node has renewed.
-    let signer = |pem: &[u8]| IssuerInfo::all_from_pem(pem).ok()?.into_iter().next();
-    let signers = signer(&Change::Nothing.cert_pem(current)).zip(signer(new.cert_pem.as_bytes()));
-    if signers.is_some_and(|(old, new)| old != new && old.public_key_der == new.public_key_der) {
+    let (before, after) = (&old.chain.signer().info, &ca.chain.signer().info);
+    if trust.is_ok() && before != after && before.public_key_der == after.public_key_der {
         return Err(ChangeRefusal::SameKey);
     }
     // 6. Cross-sign the new root if possible.
-    if current.key_pem.is_empty() {
-        if let Some((request, info)) =
-            request_cross_signature(&trust, &new, wanted.assumes_key, now)
-        {
-            return Ok(Change::RotateOnceSigned(Box::new(UnsignedRoot {
-                root: new,
+    let trust = trust.map_err(NoCrossSignature::InvalidRoot);
+    let cross_signature = match trust.and_then(|it| cross_signature::attempt(&old, &it, &ca, now)) {
+        Ok(Attempt::Signed(pem)) => CrossSignature::Signed(pem),
+        Err(reason) => CrossSignature::Unavailable(reason),
+        Ok(Attempt::AskExternalCa(request)) => {
+            return Ok(Change::RotateOnceSigned(UnsignedRoot {
                 request,
-                info,
-            })));
+                info: ca.chain.root().info.clone(),
+                new: NewRoot {
+                    ca,
+                    cross_signature: CrossSignature::Pending,
+                },
+            }));
         }
-    } else {
-        new.cross_signed_pem = cross_sign(current, &trust, &new, now).unwrap_or_default();
+    };
+    Ok(Change::Rotate(NewRoot {
+        ca,
+        cross_signature,
+    }))
+}
+
+/// A trusted root may stay until it expires if only the intermediates below it change.
+fn check_lifetime(
+    chain: &CaChain,
+    keeps_root: bool,
+    now: OffsetDateTime,
+) -> Result<(), ChangeRefusal> {
+    let root = Some(chain.root()).filter(|it| it.validity.not_after < now + MIN_ROOT_LIFETIME);
+    if root.is_some() && !chain.has_intermediate() {
+        return Err(ChangeRefusal::ExpiresTooSoon);
     }
-    Ok(Change::Rotate(Box::new(new)))
-}
-
-/// Splits PEM text before its last block.
-fn split_last(pem: &str) -> (&str, &str) {
-    pem.split_at(pem.rfind("-----BEGIN ").unwrap_or(0))
-}
-
-fn check_lifetime(cert_pem: &str, now: OffsetDateTime) -> Result<(), ChangeRefusal> {
-    let root = TrustBundle::from_pem(split_last(cert_pem).1.as_bytes(), now).ok();
-    let roots = root.iter().flat_map(|bundle| bundle.validities().cloned());
-    let all = CaValidity::all_from_pem(CaKind::Intermediate, cert_pem.as_bytes());
-    let is_plain_root = root.is_some() && all.len() == 1;
-    let mut needed = (roots.map(|ca| (ca, MIN_ROOT_LIFETIME)))
-        .chain(all.into_iter().map(|ca| (ca, MIN_INTERMEDIATE_LIFETIME)));
-    match needed.find(|(ca, lifetime)| ca.not_after < now + *lifetime) {
+    let mut intermediates = chain.intermediates().iter();
+    let short = intermediates.find(|it| it.validity.not_after < now + MIN_INTERMEDIATE_LIFETIME);
+    match root.filter(|_| !keeps_root).or(short) {
+        Some(ca) => Err(ChangeRefusal::ChainExpiresTooSoon(Box::new(
+            ca.validity.clone(),
+        ))),
         None => Ok(()),
-        Some(_) if is_plain_root => Err(ChangeRefusal::ExpiresTooSoon),
-        Some((ca, _)) => Err(ChangeRefusal::ChainExpiresTooSoon(Box::new(ca))),
     }
-}
-
-/// Returns the new root as the current root signs it. Returns `None` if the cluster doesn't have
-/// that root's key, or if some nodes would reject the longer chain.
-fn cross_sign(
-    current: &CurrentCa<'_>,
-    trust: &TrustBundle,
-    new: &NewRoot,
-    now: OffsetDateTime,
-) -> Option<String> {
-    let old = RootAuthority::from_pem(current.cert_pem, current.key_pem, now).ok()?;
-    let root = TrustBundle::from_pem(new.root_pem().as_bytes(), now).ok()?;
-    let cross_signed = old.cross_sign(&root, now).ok()?;
-    let chain = [new.issuer_chain_pem(), &cross_signed, old.cert_pem()].concat();
-    let own = judge(new.cert_pem.as_bytes(), b"", now);
-    let is_accepted = judge(chain.as_bytes(), b"", now).allows_cross_signature(&own)
-        && (new.authority(now).ok())
-            .is_none_or(|root| root.sign_trials(&cross_signed, trust, now).is_ok());
-    is_accepted.then_some(cross_signed)
-}
-
-/// Returns the request for an external CA's cross-signature, and the new root's subject and key.
-/// The protocol needs a certificate request, so it needs the new root's private key.
-fn request_cross_signature(
-    trust: &TrustBundle,
-    new: &NewRoot,
-    assumes_key: bool,
-    now: OffsetDateTime,
-) -> Option<(String, IssuerInfo)> {
-    let cert = new.cert_pem.as_bytes();
-    let info = TrustBundle::from_pem(cert, now).ok()?.issuer_info().clone();
-    if !trust.allows_subordinate_cas() || info.public_key_der == trust.issuer_info().public_key_der
-    {
-        return None;
-    }
-    if assumes_key {
-        return Some((String::new(), info));
-    }
-    let csr = new.authority(now).ok()?.csr_pem().ok()?;
-    Some((cross_sign_request(&csr, cert, now).ok()?, info))
 }
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
+    use std::{assert_matches, time::Duration};
 
     use super::*;
     use crate::test_roots::{NOW, foreign_params, foreign_root};
@@ -546,10 +513,11 @@ mod tests {
             let Ok(Change::Rotate(new)) = current.decide(None, "", "", forced) else {
                 panic!("no rotation");
             };
-            let root =
-                RootAuthority::from_pem(new.cert_pem.as_bytes(), new.key_pem.as_bytes(), NOW);
-            assert_ne!(root.unwrap().issuer_info(), current.root.issuer_info());
-            assert_ne!(new.cross_signed_pem, new.cert_pem);
+            assert_ne!(
+                new.ca.load(NOW).unwrap().issuer_info(),
+                current.root.issuer_info()
+            );
+            assert_matches!(&new.cross_signature, CrossSignature::Signed(pem) if pem != new.root_pem());
         }
     }
 
@@ -558,11 +526,21 @@ mod tests {
         let (current, target, other) = (CurrentRoot::new(), generated(), generated());
         let spaced = format!("{}\n", current.root.cert_pem());
         let aborted = current.decide(Some(&target), &spaced, &current.key, 8);
-        assert!(matches!(aborted, Ok(Change::KeepRoot { .. })));
+        assert!(matches!(aborted, Ok(Change::KeepRoot(_))));
         let continued = current.decide(Some(&target), target.cert_pem(), &target.key_pem(), 7);
-        assert!(matches!(continued, Ok(Change::Continue { .. })));
+        assert!(matches!(continued, Ok(Change::Continue(_))));
         let replaced = current.decide(Some(&target), other.cert_pem(), &other.key_pem(), 7);
         assert!(matches!(replaced, Ok(Change::Rotate(_))));
+    }
+
+    fn reason(change: Change) -> NoCrossSignature {
+        match change {
+            Change::Rotate(NewRoot {
+                cross_signature: CrossSignature::Unavailable(reason),
+                ..
+            }) => reason,
+            _ => panic!("not a rotation without a cross-signature"),
+        }
     }
 
     /// Returns the decision when an external CA holds the current root's key.
@@ -588,7 +566,7 @@ mod tests {
     fn without_the_present_key_its_external_ca_cross_signs() {
         let (root, other) = (generated(), generated());
         let external = decide_with_external_ca(&root, other.cert_pem(), "");
-        assert!(matches!(external, Ok(Change::Rotate(new)) if new.cross_signed_pem.is_empty()));
+        assert_eq!(reason(external.unwrap()), NoCrossSignature::NoRequest);
         for (cert, key) in [
             ("", String::new()),
             (other.cert_pem(), other.key_pem().to_string()),
@@ -597,14 +575,21 @@ mod tests {
             else {
                 panic!("no request");
             };
-            let request: serde_json::Value = serde_json::from_str(&new.request).unwrap();
+            let request: serde_json::Value =
+                serde_json::from_str(new.request.as_ref().unwrap()).unwrap();
             assert_eq!(request["profile"], "CA");
             let csr = request["certificate_request"].as_str().unwrap();
             let csr = crate::x509::csr::Csr::parse(csr.as_bytes()).unwrap();
             assert_eq!(csr.spki_der(), new.info.public_key_der);
-            let signed = new.signed("cross".to_owned());
-            assert!(signed.key_pem.starts_with("-----BEGIN PRIVATE KEY-----"));
-            assert_eq!(signed.cross_signed_pem, "cross");
+            let signed = new.signed(CrossSignature::Signed("cross".to_owned()));
+            assert!(
+                signed
+                    .ca
+                    .signer
+                    .stored_key()
+                    .starts_with(b"-----BEGIN PRIVATE KEY-----")
+            );
+            assert_eq!(signed.cross_signature.stored_pem(), "cross");
         }
     }
 
@@ -612,7 +597,7 @@ mod tests {
     fn a_root_key_can_move_to_an_external_ca_and_back() {
         let (current, target) = (CurrentRoot::new(), generated());
         let key_of = |change| match change {
-            Ok(Change::KeepRoot { key_pem, .. } | Change::Continue { key_pem }) => key_pem,
+            Ok(Change::KeepRoot(ca) | Change::Continue(ca)) => ca.signer.stored_key().to_vec(),
             _ => panic!("something else"),
         };
         let handed = current.decide(Some(&target), current.root.cert_pem(), "", 7);
@@ -621,33 +606,53 @@ mod tests {
         assert!(key_of(handed).is_empty());
         let given = decide_with_external_ca(&current.root, current.root.cert_pem(), &current.key);
         assert_eq!(
-            *key_of(given.map_err(|_| ChangeRefusal::KeyAlone)),
-            *current.key
+            key_of(given.map_err(|_| ChangeRefusal::KeyAlone)),
+            current.key.as_bytes()
         );
         let Ok(Change::Rotate(new)) = current.decide(None, target.cert_pem(), "", 7) else {
             panic!("no rotation");
         };
-        assert!(new.key_pem.is_empty());
-        assert_eq!(new.cert_pem, target.cert_pem());
+        assert!(matches!(new.ca.signer, Signer::External));
+        assert_eq!(new.ca.chain.pem(), target.cert_pem());
+    }
+
+    /// Returns the decision on a routine rotation away from a root with these properties.
+    fn replace(edit: fn(&mut rcgen::CertificateParams), has_key: bool) -> Change {
+        let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
+        let mut params = foreign_params(Duration::from_secs(2 * 365 * 86_400));
+        edit(&mut params);
+        let (cert, key) = (params.self_signed(&key).unwrap().pem(), key.serialize_pem());
+        let current = CurrentCa {
+            cert_pem: cert.as_bytes(),
+            key_pem: if has_key { key.as_bytes() } else { b"" },
+            issuer_chain_pem: b"",
+            target_pem: None,
+            forced: 0,
+        };
+        decide_change(&current, &RequestedCa::read(b"", b"", 1).unwrap(), NOW).unwrap()
     }
 
     #[test]
-    fn a_root_with_path_length_0_is_replaced_without_a_cross_signature() {
-        let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
-        let mut params = crate::test_roots::foreign_params(Duration::from_secs(2 * 365 * 86_400));
-        params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Constrained(0));
-        let cert = params.self_signed(&key).unwrap().pem();
-        for key in [key.serialize_pem(), String::new()] {
-            let current = CurrentCa {
-                cert_pem: cert.as_bytes(),
-                key_pem: key.as_bytes(),
-                issuer_chain_pem: b"",
-                target_pem: None,
-                forced: 0,
-            };
-            let wanted = RequestedCa::read(b"", b"", 1).unwrap();
-            let change = decide_change(&current, &wanted, NOW);
-            assert!(matches!(change, Ok(Change::Rotate(new)) if new.cross_signed_pem.is_empty()));
+    fn a_root_that_cannot_cross_sign_is_replaced_and_the_reason_is_kept() {
+        for has_key in [true, false] {
+            let limited = replace(
+                |it| it.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Constrained(0)),
+                has_key,
+            );
+            assert_eq!(reason(limited), NoCrossSignature::PathLength);
+            let expired = replace(|it| it.not_after = NOW - time::Duration::SECOND, has_key);
+            assert_matches!(
+                reason(expired),
+                NoCrossSignature::InvalidRoot(TrustError::Expired { .. })
+            );
         }
+        let for_clients = replace(
+            |it| it.extended_key_usages = vec![rcgen::ExtendedKeyUsagePurpose::ClientAuth],
+            true,
+        );
+        assert_matches!(
+            reason(for_clients),
+            NoCrossSignature::Rejected(it) if it.problem == crate::Problem::ExtendedKeyUsage
+        );
     }
 }

@@ -9,6 +9,7 @@
 //! stops accepting the previous issuer.
 
 mod change;
+mod cross_signature;
 mod pace;
 mod plan;
 #[cfg(test)]
@@ -23,6 +24,7 @@ use crate::node::chain::IssuerInfo;
 use crate::node::role::Role;
 
 pub use change::{Change, CurrentCa, NewRoot, RequestedCa, UnsignedRoot, decide_change};
+pub use cross_signature::{CrossSignature, NoCrossSignature};
 pub use pace::{MAX_WINDOW, Pace};
 pub use plan::plan;
 pub use refusal::ChangeRefusal;

@@ -69,6 +69,11 @@ pub enum ChangeRefusal {
     /// The new signing certificate has the old key, but another subject.
     #[error("Cannot update to a cert with an identical key")]
     SameKey,
+    /// The cluster's stored certificates can't be parsed, so a new CA can't be compared with them.
+    #[error(
+        "the cluster's current CA certificates are unreadable; restore the cluster from a backup"
+    )]
+    UnreadableCurrent(#[source] ImportError),
     /// The CA can't sign node certificates.
     #[error("{0}")]
     Unsuitable(RootAuthorityError),

@@ -7,16 +7,14 @@
 mod problem;
 mod rules;
 
-use rustls::pki_types::CertificateDer;
 use time::OffsetDateTime;
 use x509_parser::certificate::X509Certificate;
 use x509_parser::prelude::FromDer;
 
-use crate::node::chain::first_certificate;
 use crate::x509::validity::{CaKind, CaValidity};
 use crate::{
-    CertificateExpiry, Csr, NodeCredentials, NodeKey, NodeProfile, Role, RootAuthority,
-    RootAuthorityError, Serial, TrustBundle, import,
+    CaChain, CertificateExpiry, Csr, NodeCa, NodeCredentials, NodeKey, NodeProfile, Role,
+    RootAuthority, Serial, Signer, TrustBundle,
 };
 
 pub use problem::Problem;
@@ -80,13 +78,34 @@ impl Verdict {
         self.against(verifier).next().cloned().map_or(Ok(()), Err)
     }
 
-    /// Returns true if every kind of node that accepts the `new` CA also accepts its chain through
-    /// a cross-signed root. `self` is the verdict on that chain. The chain length limit already
+    /// Checks that every kind of node that accepts the `new` CA also accepts its chain through a
+    /// cross-signed root. `self` is the verdict on that chain. The chain length limit already
     /// reserves a slot for the cross-signed root.
-    pub(crate) fn allows_cross_signature(&self, new: &Verdict) -> bool {
-        let nodes = [Verifier::Waxseal, Verifier::Docker];
-        let mut accepting = nodes.into_iter().filter(|it| new.require(*it).is_ok());
-        accepting.all(|node| self.against(node).all(|it| it.problem == Problem::TooLong))
+    pub(crate) fn allows_cross_signature(&self, new: &Verdict) -> Result<(), Objection> {
+        let nodes = [Verifier::Waxseal, Verifier::Docker].into_iter();
+        let accepting = nodes.filter(|node| new.require(*node).is_ok());
+        let mut objections = accepting.flat_map(|node| self.against(node));
+        let objection = objections.find(|it| it.problem != Problem::TooLong);
+        objection.cloned().map_or(Ok(()), Err)
+    }
+
+    /// Judges certificates that the caller has already parsed successfully, with the root last.
+    pub(crate) fn from_ders<'a>(
+        ders: impl IntoIterator<Item = &'a [u8]>,
+        now: OffsetDateTime,
+    ) -> Verdict {
+        let parsed = ders.into_iter().flat_map(X509Certificate::from_der);
+        let chain: Vec<_> = parsed.map(|(_, certificate)| certificate).collect();
+        let mut objections = Vec::new();
+        for (position, certificate) in chain.iter().enumerate() {
+            let found = rules::check(&chain, position, now).into_iter();
+            objections.extend(found.map(|(problem, rejected_by)| Objection {
+                certificate: describe(certificate),
+                problem,
+                rejected_by,
+            }));
+        }
+        Verdict { objections }
     }
 }
 
@@ -96,11 +115,9 @@ impl Objection {
         self.rejected_by.contains(&verifier)
     }
 
-    fn unusable(cert_pem: &[u8], error: impl ToString) -> Objection {
-        let signer = first_certificate(cert_pem).unwrap_or_default();
-        let signer = X509Certificate::from_der(&signer).ok();
+    fn unusable(certificate: impl ToString, error: impl ToString) -> Objection {
         Objection {
-            certificate: signer.map_or_else(|| "the CA".to_owned(), |(_, it)| describe(&it)),
+            certificate: certificate.to_string(),
             problem: Problem::Unusable(error.to_string()),
             rejected_by: &[Verifier::Waxseal],
         }
@@ -111,35 +128,46 @@ impl Objection {
 /// `key_pem` is the signing key in PKCS#8 format. If it's empty, as for an external CA, no trial
 /// certificates are signed.
 pub fn judge(cert_pem: &[u8], key_pem: &[u8], now: OffsetDateTime) -> Verdict {
-    let objections = match import::certificates(cert_pem) {
-        Ok(chain) => objections(&chain, now),
-        Err(error) => vec![Objection::unusable(cert_pem, error)],
-    };
-    let mut verdict = Verdict { objections };
-    if !key_pem.is_empty() && verdict.require(Verifier::Waxseal).is_ok() {
-        let loaded = RootAuthority::load(cert_pem, key_pem, now).map_err(|error| error.to_string());
-        let tried = loaded.and_then(|root| root.sign_trials("", root.trust(), now));
-        let failure = tried
-            .err()
-            .map(|error| Objection::unusable(cert_pem, error));
-        verdict.objections.extend(failure);
+    match parse(cert_pem, key_pem) {
+        Ok(ca) => ca.verdict(now),
+        Err(objection) => Verdict {
+            objections: vec![objection],
+        },
     }
-    verdict
 }
 
-fn objections(chain: &[CertificateDer<'_>], now: OffsetDateTime) -> Vec<Objection> {
-    let parsed = chain.iter().flat_map(|der| X509Certificate::from_der(der));
-    let chain: Vec<_> = parsed.map(|(_, certificate)| certificate).collect();
-    let mut objections = Vec::new();
-    for (position, certificate) in chain.iter().enumerate() {
-        let found = rules::check(&chain, position, now).into_iter();
-        objections.extend(found.map(|(problem, rejected_by)| Objection {
-            certificate: describe(certificate),
-            problem,
-            rejected_by,
-        }));
+fn parse(cert_pem: &[u8], key_pem: &[u8]) -> Result<NodeCa, Objection> {
+    Ok(NodeCa {
+        chain: CaChain::from_pem(cert_pem).map_err(|error| Objection::unusable("the CA", error))?,
+        signer: Signer::from_stored(key_pem),
+    })
+}
+
+impl CaChain {
+    /// Judges the certificates, without signing anything.
+    pub fn verdict(&self, now: OffsetDateTime) -> Verdict {
+        let all = self.intermediates().iter().chain([self.root()]);
+        Verdict::from_ders(all.map(|certificate| &*certificate.der), now)
     }
-    objections
+}
+
+impl NodeCa {
+    /// Judges the certificates and, if the cluster has the key, signs trial certificates.
+    pub fn verdict(&self, now: OffsetDateTime) -> Verdict {
+        let mut verdict = self.chain.verdict(now);
+        if matches!(self.signer, Signer::Local(_)) && verdict.require(Verifier::Waxseal).is_ok() {
+            let loaded = self.load(now).map_err(|error| error.to_string());
+            let tried = loaded.and_then(|root| root.sign_trials(None, root.trust(), now));
+            verdict
+                .objections
+                .extend(tried.err().map(|error| self.unusable(error)));
+        }
+        verdict
+    }
+
+    fn unusable(&self, error: impl ToString) -> Objection {
+        Objection::unusable(&self.chain.signer().validity, error)
+    }
 }
 
 fn describe(certificate: &X509Certificate<'_>) -> String {
@@ -158,25 +186,17 @@ impl RootAuthority {
     /// # Errors
     /// Returns the first reason that Waxseal nodes can't use this CA. See [`judge`].
     pub fn import(cert_pem: &[u8], key_pem: &[u8], now: OffsetDateTime) -> Result<Self, Objection> {
-        judge(cert_pem, key_pem, now).require(Verifier::Waxseal)?;
-        Self::load(cert_pem, key_pem, now).map_err(|error| Objection::unusable(cert_pem, error))
-    }
-
-    pub(crate) fn load(
-        cert_pem: &[u8],
-        key_pem: &[u8],
-        now: OffsetDateTime,
-    ) -> Result<Self, RootAuthorityError> {
-        match import::certificates(cert_pem) {
-            Ok(chain) if chain.len() > 1 => Self::intermediate_from_pem(cert_pem, key_pem, now),
-            _ => Self::from_pem(cert_pem, key_pem, now),
-        }
+        let ca = parse(cert_pem, key_pem)?;
+        ca.verdict(now).require(Verifier::Waxseal)?;
+        // Join tokens may already pin the root's exact bytes, so don't load the normalized chain.
+        Self::load(cert_pem, ca.chain.has_intermediate(), key_pem, now)
+            .map_err(|error| ca.unusable(error))
     }
 
     /// Signs a certificate for each role, and checks it like a node that has these roots.
     pub(crate) fn sign_trials(
         &self,
-        cross_signed_pem: &str,
+        cross_signed_pem: Option<&str>,
         trust: &TrustBundle,
         now: OffsetDateTime,
     ) -> Result<(), String> {
@@ -190,7 +210,7 @@ impl RootAuthority {
             };
             let csr = Csr::parse(key.csr_pem()?.as_bytes())?;
             let leaf = self.issue(&profile, &csr, Serial::from_bytes(&[1])?, now)?;
-            let chain = leaf.pem + self.issuer_chain_pem() + cross_signed_pem;
+            let chain = leaf.pem + self.issuer_chain_pem() + cross_signed_pem.unwrap_or_default();
             NodeCredentials::new(chain.as_bytes(), key, trust, now)?;
             Ok(())
         };

@@ -146,12 +146,11 @@ fn signer(
     now: OffsetDateTime,
 ) -> Result<Signer, IssuerError> {
     let ca = SigningCa::of(cluster);
-    let urls = ca.external_urls(cluster);
-    if urls.is_empty() && !ca.key.is_empty() {
+    if !ca.is_external(cluster) {
         return Ok(Signer::Local(Box::new(ca.load(now)?)));
     }
     let trusted = [SigningCa::current(cluster).root, ca.root];
-    let signer = ExternalSigner::new(urls, ca.root, &trusted, tls, now)?;
+    let signer = ExternalSigner::new(ca.external_urls(cluster), ca.root, &trusted, tls, now)?;
     Ok(Signer::External(Box::new(signer)))
 }
 

@@ -14,7 +14,9 @@ use tokio_stream::StreamExt;
 use tonic::{Code, Status};
 use waxseal_ca::{
     CertificateExpiry, Clock, Csr, NodeCredentials, NodeKey, NodeProfile, Role, RootAuthority,
-    Serial, authority::rotation::NewRoot, generate_limited,
+    Serial,
+    authority::rotation::{CrossSignature, NewRoot},
+    generate_limited,
 };
 use waxseal_cluster::{
     CertificateStatus, RotationOptions, abort_rotation,
@@ -197,13 +199,10 @@ async fn certificates_of_an_aborted_root_are_refused_by_every_manager() {
         changed.await.unwrap();
     };
     // 1. While that root is the rotation target, its certificates are valid.
+    let cross_signed = group.world.root.cross_sign(target.trust(), now).unwrap();
     let new = NewRoot {
-        cert_pem: target.cert_pem().to_owned(),
-        key_pem: std::str::from_utf8(target.key_pem().as_bytes())
-            .unwrap()
-            .to_owned()
-            .into(),
-        cross_signed_pem: group.world.root.cross_sign(target.trust(), now).unwrap(),
+        ca: (&target).into(),
+        cross_signature: CrossSignature::Signed(cross_signed),
     };
     change(&|cluster| start_rotation(cluster, &new, RotationOptions::default(), timestamp(now)))
         .await;

@@ -80,7 +80,7 @@ impl Credential {
     pub fn is_imported(&self, state: &State) -> bool {
         let has_own_ca = |cluster: &Cluster| {
             let mut cas = [SigningCa::current(cluster), SigningCa::of(cluster)].into_iter();
-            cas.any(|ca| !ca.issuer_chain.is_empty() || !ca.external_urls(cluster).is_empty())
+            cas.any(|ca| ca.has_intermediate() || !ca.external_urls(cluster).is_empty())
         };
         let root = state.identity_authority().and_then(|ca| ca.root.as_ref());
         match self.method {

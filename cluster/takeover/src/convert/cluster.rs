@@ -122,14 +122,6 @@ pub(super) fn wipe_root_key(cluster: &mut Cluster) {
     }
 }
 
-/// Returns true if an external CA signs certificates. Entries for earlier roots are unused.
-pub(super) fn has_external_ca(cluster: &Cluster, root: &RootCa) -> bool {
-    root.ca_key.is_empty()
-        || !SigningCa::current(cluster)
-            .external_urls(cluster)
-            .is_empty()
-}
-
 fn authority(
     cluster: &Cluster,
     now: OffsetDateTime,
@@ -142,7 +134,7 @@ fn authority(
         findings.block("root-rotation", "", "a root rotation is in progress", fix);
         return None;
     }
-    if has_external_ca(cluster, root) {
+    if SigningCa::current(cluster).is_external(cluster) {
         let problem = "an external CA signs the swarm's certificates, or the root's key is missing";
         let fix = format!("while the external CA is reachable, {ROTATE_ROOT}");
         findings.block("external-ca", "", problem, &fix);

@@ -16,9 +16,7 @@ use waxseal_cluster::{
 };
 
 use super::{
-    Finding, Severity,
-    cluster::has_external_ca,
-    export,
+    Finding, Severity, export,
     findings::Findings,
     losses,
     nodes::{self, is_changing_role, is_ready},
@@ -109,7 +107,7 @@ fn check_ca(state: &State, cluster: &Cluster, now: OffsetDateTime, findings: &mu
     if root.root_rotation.is_some() || cluster.trusted_roots() != root.ca_cert {
         let problem = "a root rotation is in progress";
         findings.block("root-rotation", "", problem, "wait for it to finish");
-    } else if has_external_ca(cluster, root) {
+    } else if SigningCa::current(cluster).is_external(cluster) {
         let problem = "an external CA signs the swarm's certificates";
         findings.block("external-ca", "", problem, rotate);
     } else if !cluster.issuer_chain.is_empty() {

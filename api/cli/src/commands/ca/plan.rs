@@ -8,7 +8,7 @@ use waxseal_api_types::ca::{
 use waxseal_client::{Client, without_rpc_prefix};
 use waxseal_cluster::counted;
 
-use super::{ROUTE, RotateArgs, print_options};
+use super::{ROUTE, RotateArgs, post_rotation, print_options};
 use crate::{
     commands::{lost_tokens, swarm::warn_about_keys},
     dry_run,
@@ -87,6 +87,9 @@ fn print_plan(plan: &RotationPlan, has_own_ca: bool) -> Result<(), Failure> {
         return Ok(());
     };
     output::line(format!("The rotation would {}", describe(method)))?;
+    if let Some(reason) = &plan.method_reason {
+        output::line(format!("No cross-signature: {}", shown(reason)))?;
+    }
     if !plan.must_rejoin.is_empty() {
         let nodes = plan.must_rejoin.join(", ");
         output::line(format!(
@@ -137,8 +140,7 @@ pub(super) async fn dry_run(
     body: &RotateRequest,
 ) -> Result<(), Failure> {
     let tokens = lost_tokens::preview_new_root(client).await;
-    let path = format!("{ROUTE}/rotate");
-    client.post_ignoring_response(&path, body).await?;
+    post_rotation(client, body).await?;
     let (status, plan) = (client.root_status().await?, fetch(client, body).await?);
     if let Some(error) = plan.error {
         return Err(Failure::refused(error));

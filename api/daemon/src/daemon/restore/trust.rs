@@ -5,7 +5,7 @@ use time::OffsetDateTime;
 use waxseal_autolock::UnlockKey;
 use waxseal_ca::{
     BundleDigest, RootAuthority,
-    authority::rotation::{Change, ChangeRefusal, RequestedCa},
+    authority::rotation::{Change, ChangeRefusal, CrossSignature, RequestedCa},
 };
 use waxseal_cluster::{
     RestoredRoot, SigningCa,
@@ -88,12 +88,12 @@ fn choose_restored_root(
         .root_ca
         .as_ref()
         .ok_or("the backup does not contain a root certificate")?;
-    let chain = &cluster.issuer_chain;
-    let current = match root.ca_key.as_slice() {
+    let ca = SigningCa::current(cluster);
+    let current = match ca.key {
         // The cluster uses an external CA, which this manager can't call until it has a
         // certificate.
-        [] => None,
-        _ => SigningCa::current(cluster)
+        None => None,
+        Some(_) => ca
             .load(now)
             .inspect_err(
                 |error| tracing::warn!(%error, "the backup's root CA cannot sign certificates"),
@@ -111,10 +111,10 @@ fn choose_restored_root(
         }));
         return Ok((authority, replaced, None));
     };
-    if !chain.is_empty() && cluster.rotation().is_some() {
+    if ca.has_intermediate() && cluster.rotation().is_some() {
         return Ok((authority, RestoredRoot::Kept, Some(KEPT_ROTATION)));
     }
-    if !chain.is_empty() {
+    if ca.has_intermediate() {
         return Ok((authority, RestoredRoot::Kept, Some(KEPT_INTERMEDIATE)));
     }
     if keeps_root {
@@ -122,8 +122,8 @@ fn choose_restored_root(
     }
     let wanted = RequestedCa::read(&[], &[], root.last_forced_rotation.wrapping_add(1))?;
     match ca_change::decide(cluster, &wanted, now) {
-        Ok(Change::Rotate(new)) if !new.cross_signed_pem.is_empty() => {
-            Ok((authority, RestoredRoot::Rotated(new), None))
+        Ok(Change::Rotate(new)) if matches!(new.cross_signature, CrossSignature::Signed(_)) => {
+            Ok((authority, RestoredRoot::Rotated(Box::new(new)), None))
         }
         Ok(_) => Ok((authority, RestoredRoot::Kept, Some(KEPT_UNSIGNED))),
         Err(ChangeRefusal::RootIsOffline) => {
