@@ -13,7 +13,7 @@ use crate::{
 };
 
 /// How long nodes have to renew if the options need a deadline, but the operator didn't set one.
-const DEFAULT_DEADLINE: Duration = Duration::minutes(10);
+pub const DEFAULT_DEADLINE: Duration = Duration::minutes(10);
 
 /// Options for a CA change.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]

@@ -13,8 +13,9 @@ use waxseal_api_types::{
         RotateResponse, RotationState,
     },
 };
-use waxseal_ca::{Clock, SystemClock, import};
+use waxseal_ca::import;
 use waxseal_client::Client;
+use waxseal_cluster::trust::change_policy::DEFAULT_DEADLINE;
 
 use crate::{
     commands::swarm::warn_about_keys,
@@ -30,8 +31,6 @@ const ROUTE: &str = "/waxseal/v1/ca";
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Longer than a node's longest delay between attempts to rejoin.
 const RENEWAL_TIMEOUT: Duration = Duration::from_secs(90);
-/// How long `rotate-keys --compromised` waits for offline nodes.
-const LEAK_DEADLINE_SECS: u64 = 10 * 60;
 const FOLLOW: &str = "the rotation continues; run `waxseal ca status` to see its progress";
 const BAR_WIDTH: usize = 32;
 
@@ -326,16 +325,14 @@ pub(crate) async fn start_replacement(
 ) -> Result<(), Failure> {
     let status = client.root_status().await?;
     // Override the options of a rotation in progress if they contradict this command's preview.
-    let deadline = status.deadline.as_deref();
-    let deadline = deadline.and_then(|text| OffsetDateTime::parse(text, &Rfc3339).ok());
-    let limit = SystemClock.now() + Duration::from_secs(LEAK_DEADLINE_SECS);
-    let hurries = compromised && status.rotating && deadline.is_none_or(|at| at > limit);
-    let waits = !compromised && !status.compromised && deadline.is_some();
+    let limit = DEFAULT_DEADLINE.whole_seconds().unsigned_abs();
+    let hurries = compromised && status.rotating && ends_after(client, &status, limit).await?;
+    let waits = !compromised && !status.compromised && status.deadline.is_some();
     if is_due || (status.rotating && (hurries || waits || (compromised && !status.compromised))) {
         let body = RotateRequest {
             running: !is_due,
             compromised,
-            deadline_secs: hurries.then_some(LEAK_DEADLINE_SECS),
+            deadline_secs: hurries.then_some(limit),
             laggards: (hurries.then_some("quarantine").or(waits.then_some("wait")))
                 .map(str::to_owned),
             ..RotateRequest::default()
@@ -343,6 +340,23 @@ pub(crate) async fn start_replacement(
         post_rotation(client, &body).await?;
     }
     Ok(())
+}
+
+/// Returns true if the rotation's deadline is more than `secs` away by the manager's clock.
+async fn ends_after(client: &Client, status: &RootStatus, secs: u64) -> Result<bool, Failure> {
+    let hurried = RotateRequest {
+        running: true,
+        deadline_secs: Some(secs),
+        ..RotateRequest::default()
+    };
+    let limit = plan::fetch(client, &hurried)
+        .await?
+        .options
+        .unwrap_or_default()
+        .deadline;
+    let parse = |at: Option<&str>| OffsetDateTime::parse(at?, &Rfc3339).ok();
+    let deadline = parse(status.deadline.as_deref());
+    Ok(parse(limit.as_deref()).is_some_and(|limit| deadline.is_none_or(|at| at > limit)))
 }
 
 async fn status(client: &Client, args: &StatusArgs) -> Result<(), Failure> {

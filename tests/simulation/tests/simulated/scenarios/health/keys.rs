@@ -1,6 +1,6 @@
 //! Tests `swarm rotate-keys`, and the findings about exposed keys and outdated backups.
 
-use std::{fs, thread, time::Duration};
+use std::{cmp::Ordering, fs, thread, time::Duration};
 
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
@@ -225,6 +225,33 @@ fn a_rotation_continues_after_its_manager_loses_the_leader() -> Result<()> {
         ensure!(text.contains(&node.unlock_key()?), "the key isn't shown");
         for ((old, new), line) in before.iter().zip(keys(node)?).zip(KEYS) {
             ensure!(*old != new, "`{line}` prints the same key");
+        }
+        Ok(())
+    })
+}
+
+#[test]
+fn a_leak_shortens_only_a_deadline_that_is_more_than_10_minutes_away() -> Result<()> {
+    simulate(|| {
+        let (manager, mut worker) = pair("--autolock")?;
+        let deadline = || -> Result<String> {
+            let status = manager.engine.get("/waxseal/v1/ca")?;
+            Ok(status["deadline"]
+                .as_str()
+                .context("no deadline")?
+                .to_owned())
+        };
+        for (given, expected) in [("24h", Ordering::Less), ("5m", Ordering::Equal)] {
+            worker.stop()?;
+            let line = format!("ca rotate --compromised --detach --deadline {given}");
+            manager.cli.ok_line(&line)?;
+            let (before, cli) = (deadline()?, manager.cli.clone());
+            let command = thread::spawn(move || cli.ok_line("swarm rotate-keys --compromised"));
+            thread::sleep(Duration::from_secs(20));
+            let after = deadline()?;
+            ensure!(after.cmp(&before) == expected, "{before} became {after}");
+            worker.up()?;
+            command.join().expect("the command doesn't panic")?;
         }
         Ok(())
     })
