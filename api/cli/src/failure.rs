@@ -119,7 +119,9 @@ impl Failure {
                 failure.message += " (the changes made before this error took effect)";
                 return failure;
             }
-            Error::PlainEngine(_) | Error::InvalidResponse(..) => Exit::Refused,
+            Error::PlainEngine(_) | Error::MissingRoute(_) | Error::InvalidResponse(..) => {
+                Exit::Refused
+            }
             Error::InvalidRequest(_) | Error::TlsDisabled | Error::TlsFiles(_) => Exit::Usage,
             Error::Connect(..)
             | Error::ConnectTls(..)
@@ -184,8 +186,8 @@ fn failure_from_response(status: http::StatusCode, text: &str, hint: Option<Stri
     let parts = match hint.as_deref() {
         Some("") => None,
         Some(hint) => text.strip_suffix(&format!("; {hint}")).zip(Some(hint)),
-        // Docker's routes, older daemons, and errors from libraries have only the text "problem;
-        // fix". More semicolons mean a list of errors.
+        // Docker's routes and errors from libraries have only the text "problem; fix". More
+        // semicolons mean a list of errors.
         None => text.split_once("; ").filter(|(_, it)| !it.contains("; ")),
     };
     match parts {
@@ -241,13 +243,7 @@ const HINTS: [(&str, &str); 10] = [
 ];
 
 /// Known responses: prefix, exit code, replacement message (empty keeps the original), and hint.
-const KNOWN_ERRORS: [(&str, Exit, &str, &str); 13] = [
-    (
-        "page not found",
-        Exit::Refused,
-        "",
-        "the daemon is probably older than this command; upgrade the daemon and restart it",
-    ),
+const KNOWN_ERRORS: [(&str, Exit, &str, &str); 12] = [
     (
         "Swarm is encrypted and locked",
         Exit::Locked,
@@ -399,14 +395,6 @@ mod tests {
             let failure = failure_from_response(StatusCode::BAD_REQUEST, text);
             assert!(failure.hint.is_some(), "{text}");
         }
-    }
-
-    #[test]
-    fn an_unknown_route_is_not_mistaken_for_an_unknown_object() {
-        let failure = failure_from_response(StatusCode::NOT_FOUND, "page not found");
-        assert!(failure.hint.unwrap().contains("older than this command"));
-        let failure = failure_from_response(StatusCode::NOT_FOUND, "service homepage not found");
-        assert!(failure.hint.unwrap().contains("use a full name"));
     }
 
     #[test]

@@ -44,6 +44,7 @@ impl Error {
             Error::ConnectTls(_, error) => Handshake::from_error(error) != Some(Handshake::OtherCa),
             Error::Timeout(..) | Error::Disconnected(..) | Error::StreamInterrupted(..) => true,
             Error::PlainEngine(_)
+            | Error::MissingRoute(_)
             | Error::TlsDisabled
             | Error::TlsFiles(_)
             | Error::InvalidRequest(_)
@@ -96,6 +97,10 @@ impl Error {
             Error::PlainEngine(_) => {
                 "specify the daemon's socket with -H, or run `waxseal engine attach` to serve both \
                  on this socket"
+            }
+            Error::MissingRoute(_) => {
+                "the daemon is probably older than this command; upgrade Waxseal on the daemon's \
+                 host, and restart the daemon"
             }
             Error::InvalidResponse(..) => {
                 "make sure that the socket belongs to a Waxseal daemon or a Docker Engine; run \

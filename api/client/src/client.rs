@@ -43,6 +43,8 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(90);
 const MAX_RESPONSE_BYTES: usize = 256 << 20;
 
 const REGISTRY_AUTH: &str = "x-registry-auth";
+/// The fixed text of the response to an unknown route, which has no other marker.
+const NO_ROUTE: &str = "page not found";
 
 /// A request body that can be streamed.
 pub type StreamingBody = BoxBody<Bytes, io::Error>;
@@ -351,10 +353,16 @@ impl Client {
     }
 
     fn rejection(&self, path: &str, head: &Parts, response: &[u8]) -> Error {
-        if !is_from_plain_engine(path, head.status, response) {
-            return decode_error_response(head, response);
+        if head.status == StatusCode::NOT_FOUND && path.starts_with("/waxseal/") {
+            // Docker Engine uses its own error format, and a daemon uses a problem document.
+            let body: ErrorBody = serde_json::from_slice(response).unwrap_or_default();
+            if body.problem.detail == NO_ROUTE {
+                return Error::MissingRoute(without_query(path));
+            } else if body.message == NO_ROUTE {
+                return Error::PlainEngine(self.socket.clone());
+            }
         }
-        Error::PlainEngine(self.socket.clone())
+        decode_error_response(head, response)
     }
 
     async fn send(
@@ -443,20 +451,12 @@ pub(crate) fn json<B: Serialize + ?Sized>(body: &B) -> Result<Bytes, Error> {
 }
 
 fn parse<T: DeserializeOwned>(path: &str, response: &[u8]) -> Result<T, Error> {
-    serde_json::from_slice(response).map_err(|error| {
-        let path = path.split('?').next().unwrap_or(path);
-        Error::InvalidResponse(path.to_owned(), error)
-    })
+    serde_json::from_slice(response)
+        .map_err(|error| Error::InvalidResponse(without_query(path), error))
 }
 
-/// Returns true if the server doesn't know a Waxseal route and reports that in Docker's error
-/// format. A Waxseal daemon that lacks the route responds with a problem document instead.
-fn is_from_plain_engine(path: &str, status: StatusCode, response: &[u8]) -> bool {
-    let body: ErrorBody = serde_json::from_slice(response).unwrap_or_default();
-    path.starts_with("/waxseal/")
-        && status == StatusCode::NOT_FOUND
-        && body.message == "page not found"
-        && body.problem.detail.is_empty()
+fn without_query(path: &str) -> String {
+    path.split_once('?').map_or(path, |it| it.0).to_owned()
 }
 
 fn decode_error_response(head: &Parts, response: &[u8]) -> Error {
@@ -548,13 +548,18 @@ mod tests {
     }
 
     #[test]
-    fn a_plain_engine_is_recognized() {
-        let check =
-            |path, body: &str| is_from_plain_engine(path, StatusCode::NOT_FOUND, body.as_bytes());
-        let of_engine = r#"{"message":"page not found"}"#;
-        assert!(check("/waxseal/v1/status", of_engine));
-        assert!(!check("/nodes/x/y", of_engine));
-        assert!(!check("/waxseal/v1/new", r#"{"detail":"page not found"}"#));
+    fn a_missing_route_is_told_from_a_missing_object_and_from_an_engine() {
+        let client = Client::new(Socket::at("/unused"));
+        let error = |path, body: &str| {
+            client.rejection(path, &head(StatusCode::NOT_FOUND), body.as_bytes())
+        };
+        let (path, from_engine) = ("/waxseal/v1/new?a=b", r#"{"message":"page not found"}"#);
+        assert_matches!(error(path, from_engine), Error::PlainEngine(_));
+        assert_matches!(error("/nodes/x/y", from_engine), Error::Rejected { .. });
+        let no_object = error(path, r#"{"detail":"user homepage not found"}"#);
+        assert_matches!(no_object, Error::Rejected { .. });
+        let no_route = error(path, r#"{"detail":"page not found"}"#);
+        assert_matches!(no_route, Error::MissingRoute(path) if path == "/waxseal/v1/new");
     }
 
     #[test]

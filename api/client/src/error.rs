@@ -25,6 +25,9 @@ pub enum Error {
     /// A request for one of Waxseal's own routes went to a Docker Engine.
     #[error("{0} is a Docker Engine socket, not a Waxseal daemon socket")]
     PlainEngine(Socket),
+    /// The daemon doesn't have the route for this path.
+    #[error("the daemon doesn't support {0}")]
+    MissingRoute(String),
     /// Connecting to a unix socket failed.
     #[error("cannot connect to {0}")]
     Connect(Socket, #[source] io::Error),
@@ -59,11 +62,12 @@ pub enum Error {
 
 impl Error {
     /// Returns true if a request for a route without an ID failed because the server lacks that
-    /// route. Older daemons deny unknown routes to most users.
+    /// route. A daemon denies an unknown route unless the client is an administrator.
     pub fn is_unsupported(&self) -> bool {
         matches!(
             self,
             Error::PlainEngine(_)
+                | Error::MissingRoute(_)
                 | Error::Rejected {
                     status: StatusCode::NOT_FOUND | StatusCode::FORBIDDEN,
                     ..

@@ -21,7 +21,7 @@ pub(crate) struct Context<'a> {
     pub(crate) now: OffsetDateTime,
     /// The role is empty until the daemon has reported it.
     pub(crate) client: ClientRole,
-    /// Empty if the role or the daemon doesn't provide findings.
+    /// Empty if the role can't read findings.
     pub(crate) diagnosis: Diagnosis,
     query: BTreeMap<String, String>,
 }
@@ -105,8 +105,7 @@ impl<'a> Context<'a> {
             || (labels.iter()).any(|(key, value)| contains(&format!("{key}={value}")))
     }
 
-    /// Returns an empty value if the role doesn't allow the request, or if the daemon doesn't have
-    /// the route or the object.
+    /// Returns an empty value if the role doesn't allow the request, or if the object is gone.
     pub(crate) async fn read_for<T: Default>(
         &self,
         roles: &[Role],
@@ -117,10 +116,18 @@ impl<'a> Context<'a> {
         }
         match request.await {
             Err(error) if is_not_found(&error) => Ok(T::default()),
-            // A daemon denies a route that it doesn't have, unless the client is an administrator.
-            Err(Error::Rejected { status, .. }) if status == StatusCode::FORBIDDEN => {
-                Ok(T::default())
-            }
+            result => result,
+        }
+    }
+
+    /// Like [`Context::read_for`], for a route that Waxseal 0.5 doesn't have.
+    pub(crate) async fn read_if_supported<T: Default>(
+        &self,
+        roles: &[Role],
+        request: impl IntoFuture<Output = Result<T, Error>>,
+    ) -> Result<T, Error> {
+        match self.read_for(roles, request).await {
+            Err(error) if error.is_unsupported() => Ok(T::default()),
             result => result,
         }
     }

@@ -225,10 +225,8 @@ fn last_backup(group: &GroupStatus) -> Option<String> {
 
 /// Returns the daemon's suggested next steps, or the default ones for a healthy node.
 fn suggested_steps(status: &NodeStatus) -> Vec<String> {
-    // The findings replace the long steps for the rest of the cluster. Older daemons send none.
-    let is_listed = |step: &&String| {
-        !status.findings.is_empty() && status.concerns.iter().any(|it| it.message == **step)
-    };
+    // The findings replace the long steps for the rest of the cluster.
+    let is_listed = |step: &&String| status.concerns.iter().any(|it| it.message == **step);
     let mut steps: Vec<_> = status
         .next
         .iter()
@@ -315,13 +313,12 @@ mod tests {
 
     #[test]
     fn problems_in_the_cluster_are_left_to_doctor() {
-        let mut status = NodeStatus {
+        let status = NodeStatus {
+            findings: vec![Default::default()],
             next: vec!["own step".to_owned(), "start w1".to_owned()],
             concerns: vec![WarningCode::NodeDown.warning("start w1")],
             ..NodeStatus::default()
         };
-        assert_eq!(suggested_steps(&status), status.next, "an older daemon");
-        status.findings.push(Default::default());
         assert_eq!(suggested_steps(&status), ["own step", DOCTOR]);
     }
 }

@@ -2,18 +2,17 @@
 
 use std::{ffi::OsString, time::Duration};
 
-use http::StatusCode;
 use serde::Serialize;
 use tokio::time::timeout;
 use waxseal_api_types::{
     Concealed, WarningCode,
     docker::LocalNodeState,
-    findings::{Coverage, Diagnosis},
+    findings::Coverage,
     status::{LocalRole, NodeStatus},
     unlock::{ShareProgress, ShareRequest},
 };
 use waxseal_autolock::unlock::saved_text::EntryKind;
-use waxseal_client::{Client, Error};
+use waxseal_client::Client;
 
 use crate::{
     failure::{Exit, Failure},
@@ -123,7 +122,7 @@ pub(crate) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
 }
 
 /// Returns the reason why a restart needs no operator. Package upgrades depend on this, so it fails
-/// whenever it can't tell, and it must work with the daemons of earlier releases.
+/// whenever it can't tell, and it must work with the previous release's daemon.
 async fn check_restart(client: &Client) -> Result<&'static str, Failure> {
     let unknown = |reason: &str| {
         Failure::refused(format!(
@@ -148,12 +147,7 @@ async fn check_restart(client: &Client) -> Result<&'static str, Failure> {
         Some(true) => {}
         None => return Err(unknown("this manager can't find a leader")),
     }
-    let diagnosis: Diagnosis = match client.findings().query("test_unlock=true").raw().await {
-        Err(Error::Rejected { status, .. }) if status == StatusCode::NOT_FOUND => {
-            return Err(unknown("the running version can't test its unlock methods"));
-        }
-        response => output::decode_response(response?)?,
-    };
+    let diagnosis = client.findings().query("test_unlock=true").await?;
     if diagnosis.coverage != Coverage::Cluster {
         return Err(unknown("this manager can't find a leader"));
     }

@@ -29,6 +29,8 @@ pub(crate) enum Fault {
     AfterCommit,
     /// The request that contains the trigger gets the cluster object as a deployer sees it.
     Hidden,
+    /// The daemon doesn't have the route that contains the trigger.
+    NoRoute,
     /// The daemon has no route for dry runs, like Waxseal 0.5.0.
     NoDryRuns,
 }
@@ -132,7 +134,10 @@ fn serve(mut stream: &UnixStream, command: &str, trigger: &str, log: &Mutex<Log>
     // After a failed request, a takeover asks whether the daemon is locked.
     let can_fail = is_triggered && request.starts_with("GET") && !request.ends_with("/status");
     let is_direct = request.contains(trigger)
-        && matches!(log.faults.front(), Some(Fault::AfterCommit | Fault::Hidden));
+        && matches!(
+            log.faults.front(),
+            Some(Fault::AfterCommit | Fault::Hidden | Fault::NoRoute)
+        );
     let fault = ((can_fail || is_direct) && !log.faults.contains(&Fault::NoDryRuns))
         .then(|| log.faults.pop_front())
         .flatten();
@@ -149,6 +154,7 @@ fn serve(mut stream: &UnixStream, command: &str, trigger: &str, log: &Mutex<Log>
         ),
         Some(Fault::AfterCommit) => (500, "", json!({"message": "injected"})),
         Some(Fault::Hidden) => (200, "", json!({"Spec": null, "JoinTokens": null})),
+        Some(Fault::NoRoute) => (404, "", json!({"detail": "page not found"})),
         Some(Fault::Status(status)) => (status, "", json!({"message": "injected"})),
         Some(Fault::NoDryRuns) | None => (200, "", response(&request, command, has_changed)),
     };
@@ -203,6 +209,9 @@ fn response(request: &str, command: &str, has_changed: bool) -> Value {
         (_, "/info") => json!({"Swarm": {"LocalNodeState": "inactive", "NodeID": "id-a"}}),
         (_, "/status") if command.starts_with("status") => {
             json!({"state": "active", "role": "worker"})
+        }
+        (_, "/status") if command == "unlock --check" => {
+            json!({"state": "active", "role": "manager", "group": {"autolock": true}})
         }
         (_, "/status") => json!({"state": "active", "role": "manager"}),
         (_, "/swarm") if command.starts_with("swarm update --autolock=true") => json!({"Spec": {}}),

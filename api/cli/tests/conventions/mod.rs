@@ -432,6 +432,25 @@ fn a_dry_run_tries_the_real_request_and_an_older_daemon_gets_only_reads() {
 }
 
 #[test]
+fn a_missing_route_stops_a_command_and_asks_for_an_upgrade() {
+    for (line, route) in [
+        ("doctor", "/waxseal/v1/findings"),
+        // The packages restart the daemon only if this check succeeds.
+        ("unlock --check", "/waxseal/v1/findings"),
+        ("stack release x2", "/waxseal/v1/stacks/x2/release"),
+    ] {
+        let daemon = Daemon::new(line, route, &[Fault::NoRoute]);
+        let output = daemon.run();
+        assert_eq!((output.code, &*output.out), (Some(1), ""), "{line}");
+        let error = format!("error: the daemon doesn't support {route}\nhint: ");
+        assert!(output.err.starts_with(&error), "{line}: {}", output.err);
+        assert!(output.err.contains("restart the daemon"), "{}", output.err);
+        let last = daemon.log.lock().requests.pop();
+        assert_eq!(last, Some(format!("GET {route}")));
+    }
+}
+
+#[test]
 fn a_command_that_destroys_something_says_what_it_did() {
     for (name, kind) in kinds() {
         let Kind::Destroys(args) = kind else { continue };

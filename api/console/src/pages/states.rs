@@ -131,7 +131,11 @@ pub(super) fn failed(cx: &Context, error: &Error) -> Response {
             (sentence(&error.explanation()))
             div.fix { (sentence(&error.connection_hint().unwrap_or_default())) }
         };
-        return outage("bad", "The console can't reach the daemon", body);
+        let title = match error {
+            Error::MissingRoute(_) => "The daemon needs an upgrade",
+            _ => "The console can't reach the daemon",
+        };
+        return outage("bad", title, body);
     };
     match *status {
         StatusCode::NOT_FOUND => not_found(message),

@@ -120,12 +120,10 @@ async fn print_result(
     *result = json!(restored);
     if restored.autolock {
         delivery::after_change(result, Ok(()))?;
+    }
+    if let Some(key) = &restored.unlock_key {
         output::line("The cluster has a new unlock key. Store it away from this host's disk:\n")?;
-        match &restored.unlock_key {
-            Some(key) => delivery::deliver(client, result, &key.0, keys::print_indented).await?,
-            // An older daemon doesn't include the key in its response.
-            None => keys::show_unlock_key(client, result).await?,
-        }
+        delivery::deliver(client, result, &key.0, keys::print_indented).await?;
         output::line("")?;
     }
     let from = (restored.backup_at.as_deref())

@@ -69,13 +69,7 @@ pub(crate) async fn rotate(
 ) -> Result<Value, Failure> {
     let rotated: NetworkKeyRotation = client.post_for(&rotation_path(once)).await?;
     let mut result = json!(rotated);
-    if !rotated.all || flags.detach {
-        if !rotated.all && !once {
-            output::note(
-                "warning: only one of the three keys was replaced, because some managers run an \
-                 older version of Waxseal; run this command two more times",
-            );
-        }
+    if once || flags.detach {
         output::line("sending new keys to the engines; traffic won't be interrupted")?;
         return Ok(result);
     }

@@ -63,7 +63,7 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
     };
     let plan: NodeAddresses = match client.post(ROUTE, &request).await? {
         Some(plan) => plan,
-        // An older daemon has only the request's own dry run, which it records in the audit log.
+        // Waxseal 0.5 has only the request's own dry run, which it records in the audit log.
         None => client.without_dry_run().post(ROUTE, &request).await?,
     };
     print_notes(&plan);

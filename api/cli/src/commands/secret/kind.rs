@@ -7,7 +7,7 @@ pub(crate) struct Kind {
     pub(crate) noun: &'static str,
     pub(crate) route: &'static str,
     /// The URL prefix for a list request that omits the data. Filters can be appended to it. Docker
-    /// and older daemons ignore the parameter.
+    /// and Waxseal 0.5 ignore the parameter.
     pub(crate) list: &'static str,
     /// Maximum payload size, the same as in Docker Engine.
     pub(crate) max_bytes: usize,

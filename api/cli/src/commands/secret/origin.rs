@@ -77,6 +77,7 @@ impl Details {
 
 fn or_warn<T: Default>(result: Result<T, Error>, what: &str) -> T {
     result.unwrap_or_else(|error| {
+        // Docker has none of these routes, and Waxseal 0.5 lacks the one for usage.
         if !error.is_unsupported() {
             let problem = shown(&Failure::from(error).message);
             output::note(format!("warning: can't show {what}: {problem}"));

@@ -16,7 +16,7 @@ use crate::{
     output::{note, shown},
 };
 
-/// The findings about a service, worst first. Empty if the daemon is too old to have findings.
+/// The findings about a service, worst first. Empty if a Docker Engine manages the swarm.
 #[derive(Debug, Default)]
 pub(super) struct Health(Vec<Finding>);
 

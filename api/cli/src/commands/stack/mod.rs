@@ -109,17 +109,16 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<(), Failure
 
 async fn release(client: &Client, name: &str, dry_run: bool) -> Result<(), Failure> {
     let path = format!("{ROUTE}/{}/release", segment(name));
-    let preview: Result<ReleasePreview, _> = client.get(&path).await;
-    // An older daemon has no preview, and the removal reports any other error itself.
+    let preview: ReleasePreview = client.get(&path).await?;
     client.delete(&format!("{ROUTE}/{}", segment(name))).await?;
     if dry_run {
-        let mut lines = preview?.consequences.into_iter();
+        let mut lines = preview.consequences.into_iter();
         output::note(shown(&format!("would release stack {name}")));
         return lines.try_for_each(|line| output::line(shown(&line)));
     }
     output::line(shown(name))?;
     output::note(shown(&format!("released stack {name}")));
-    for consequence in preview.unwrap_or_default().consequences {
+    for consequence in preview.consequences {
         output::note(shown(&consequence));
     }
     Ok(())
@@ -198,11 +197,6 @@ fn print_review(result: &ConfineResult, is_removal: bool, is_dry_run: bool) -> R
     };
     let one_line =
         |all: &[String]| Vec::from_iter((!all.is_empty()).then(|| names(all).join(", ")));
-    // An older daemon doesn't summarize the consequences.
-    let summary = match (&result.summary[..], &result.disruptions[..]) {
-        ([], []) => &result.consequences,
-        _ => &result.summary,
-    };
     let sections = [
         ("These settings need a grant:", violations(true)),
         (
@@ -221,7 +215,7 @@ fn print_review(result: &ConfineResult, is_removal: bool, is_dry_run: bool) -> R
             "These services will lose the spec that a rollback would restore:",
             one_line(&result.services_without_rollback),
         ),
-        ("Consequences:", names(summary)),
+        ("Consequences:", names(&result.summary)),
         // This comes last, so that it is still on the screen when the operator copies the command.
         (
             "WARNING: These services will restart or be disrupted:",

@@ -112,8 +112,8 @@ pub(super) async fn read_unlock_key(client: &Client) -> Result<UnlockKeyResponse
     Ok(response)
 }
 
-/// Clears the finding that nobody has this key. If the request fails, the finding remains. Docker and older
-/// daemons have neither the route nor the finding.
+/// Clears the finding that nobody has this key. If the request fails, the finding remains. Docker
+/// has neither the route nor the finding.
 pub(super) async fn record_delivery(client: &Client, key: &str) {
     let unlock_key = Concealed(key.to_owned().into());
     let (path, body) = (

@@ -22,7 +22,7 @@ pub(crate) struct Args {
 
 pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
     let mut raw: Value = super::read(client).await?;
-    // Docker and older daemons don't have these settings.
+    // Docker doesn't have these settings.
     let rollout = client
         .get::<SecretRollout>(super::update::ROLLOUT_ROUTE)
         .await;

@@ -153,9 +153,8 @@ async fn report(
 
 async fn dismiss_lost_autolock(client: &Client) -> Result<(), Error> {
     match client.post_empty("/waxseal/v1/autolock/dismiss").await {
-        // Docker and older daemons don't have this warning.
+        // Docker doesn't have this warning.
         Err(Error::PlainEngine(_)) => Ok(()),
-        Err(Error::Rejected { status, .. }) if status.as_u16() == 404 => Ok(()),
         outcome => outcome,
     }
 }

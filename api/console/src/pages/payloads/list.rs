@@ -29,8 +29,8 @@ pub(in crate::pages) async fn page(cx: &Context<'_>, kind: Kind) -> Result<Page,
     let (mut objects, details, rollouts) = tokio::try_join!(
         kind.objects(cx.api),
         Details::read(cx, kind),
-        // An older daemon doesn't report the rollouts of configs.
-        cx.read_for(STACK_READERS, async { rollouts.await.map(Some) }),
+        // Waxseal 0.5 doesn't report the rollouts of configs.
+        cx.read_if_supported(STACK_READERS, async { rollouts.await.map(Some) }),
     )?;
     let by_id: HashMap<_, _> = rollouts.iter().flatten().map(|it| (&it.id, it)).collect();
     let needs_attention = |object: &Payload| concern(&details.findings(cx, &object.id)).is_some();

@@ -86,7 +86,7 @@ impl Details {
             cx.read_for(STACK_READERS, kind.certificates(cx.api)),
             cx.read_for(STACK_READERS, cx.api.secret_origins()),
             cx.read_as_admin(unused.query(ANY_AGE)),
-            cx.read_for(STACK_READERS, values),
+            cx.read_if_supported(STACK_READERS, values),
         )?;
         retained.retain(|value| value.is_config == (kind == Kind::Config));
         Ok(Details {
