@@ -22,6 +22,18 @@ const HEADINGS: [(&str, &str); 3] = [
     ("Setup and recovery commands:", "demo"),
 ];
 
+/// The headings in `waxseal node --help`.
+const NODE_HEADINGS: [(&str, &str); 2] = [
+    ("Everyday commands:", "ls"),
+    ("Recovery commands:", "returns"),
+];
+
+/// The headings in `waxseal swarm --help`.
+const SWARM_HEADINGS: [(&str, &str); 2] = [
+    ("Everyday commands:", "init"),
+    ("Recovery commands:", "rotate-keys"),
+];
+
 const AFTER_HELP: &str = "\
 Examples:
   waxseal demo                     try Waxseal on this machine
@@ -204,45 +216,102 @@ impl Command {
 
 /// The definition of the command line, for generating help, completions, and references.
 pub fn command() -> clap::Command {
-    let root = Args::command();
-    let (header, literal) = (
-        root.get_styles().get_header(),
-        root.get_styles().get_literal(),
-    );
+    let root = Args::command().mut_subcommands(|command| match command.get_name() {
+        "node" => with_headings(command, &NODE_HEADINGS),
+        "swarm" => with_headings(command, &SWARM_HEADINGS),
+        _ => command,
+    });
+    with_headings(root, &HEADINGS)
+}
+
+/// Lists the subcommands under several headings, which clap can do only for flags. Descriptions
+/// aren't wrapped, so each must fit on its line.
+fn with_headings(parent: clap::Command, headings: &[(&str, &str)]) -> clap::Command {
+    let styles = parent.get_styles();
+    let (header, literal) = (styles.get_header(), styles.get_literal());
+    let visible = || parent.get_subcommands().filter(|it| !it.is_hide_set());
+    let width = visible().map(|it| it.get_name().len()).max().unwrap_or(0);
     let mut template = "{about-with-newline}\n{usage-heading} {usage}\n".to_owned();
-    for command in root.get_subcommands().filter(|it| !it.is_hide_set()) {
+    for command in visible() {
         let name = command.get_name();
-        if let Some((heading, _)) = HEADINGS.iter().find(|(_, first)| *first == name) {
+        if let Some((heading, _)) = headings.iter().find(|(_, first)| *first == name) {
             template += &format!("\n{header}{heading}{header:#}\n");
         }
         let about = command.get_about().cloned().unwrap_or_default();
-        template += &format!("  {literal}{name:<12}{literal:#} {about}\n");
+        let aliases = command.get_visible_aliases();
+        let aliases = String::from_iter(aliases.map(|it| format!(" [alias: {it}]")));
+        template += &format!("  {literal}{name:<width$}{literal:#}  {about}{aliases}\n");
     }
     template += &format!("\n{header}Options:{header:#}\n{{options}}{{after-help}}");
-    root.help_template(template)
+    parent.help_template(template)
 }
 
 #[cfg(test)]
 mod tests {
     use clap::CommandFactory;
 
+    /// Returns the help of a command, which must fit in 100 columns.
+    fn help(words: &str) -> String {
+        let line = format!("waxseal {words} -h");
+        let parsed = super::command().try_get_matches_from(line.split_whitespace());
+        let help = parsed.unwrap_err().to_string();
+        assert!(help.lines().all(|it| it.chars().count() <= 100), "{help}");
+        help
+    }
+
+    /// Returns the commands or long flags under a heading.
+    fn listed<'a>(help: &'a str, heading: &str) -> Vec<&'a str> {
+        let section = help.split("\n\n").find(|it| it.starts_with(heading));
+        let section = section.unwrap_or_else(|| panic!("no {heading} in {help}"));
+        let rows = section.lines().skip(1);
+        let rows = rows.filter(|row| !row.starts_with("       "));
+        rows.filter_map(|row| row.split_whitespace().next())
+            .collect()
+    }
+
     #[test]
     fn the_help_lists_every_command_under_a_heading() {
         let root = super::command();
-        let help = root.clone().render_help().to_string();
-        assert!(help.lines().all(|line| line.len() <= 100), "{help}");
-        let sections = super::HEADINGS.map(|(heading, _)| {
-            let section = help
-                .split("\n\n")
-                .find(|section| section.starts_with(heading));
-            section.unwrap_or_else(|| panic!("no {heading} in {help}"))
-        });
-        for command in root
-            .get_subcommands()
-            .filter(|command| !command.is_hide_set())
-        {
-            let row = format!("\n  {} ", command.get_name());
-            assert_eq!(sections.concat().matches(&row).count(), 1, "{row}");
+        for (name, headings) in [
+            ("", &super::HEADINGS[..]),
+            ("node", &super::NODE_HEADINGS),
+            ("swarm", &super::SWARM_HEADINGS),
+        ] {
+            let (help, parent) = (help(name), root.find_subcommand(name).unwrap_or(&root));
+            let found = headings.iter().flat_map(|it| listed(&help, it.0));
+            let visible = parent.get_subcommands().filter(|it| !it.is_hide_set());
+            assert!(found.eq(visible.map(|it| it.get_name())), "{help}");
+        }
+    }
+
+    #[test]
+    fn what_only_a_recovery_needs_is_listed_apart_but_not_hidden() {
+        let mut script = Vec::new();
+        let shell = clap_complete::Shell::Fish;
+        clap_complete::generate(shell, &mut super::command(), "waxseal", &mut script);
+        let script = String::from_utf8(script).unwrap();
+        let pages = tempfile::tempdir().unwrap();
+        clap_mangen::generate_to(super::command(), pages.path()).unwrap();
+        for (words, heading, expected) in [
+            (
+                "node",
+                "Recovery commands:",
+                "returns approve return-window rejoin export-values import-values copy-file",
+            ),
+            (
+                "swarm",
+                "Recovery commands:",
+                "rotate-keys dismiss-recovery dismiss-exposure",
+            ),
+            ("secret update", "Recovery options:", "--keep-newer"),
+        ] {
+            assert_eq!(listed(&help(words), heading).join(" "), expected);
+            let page = format!("waxseal-{}.1", words.replace(' ', "-"));
+            let page = std::fs::read_to_string(pages.path().join(page)).unwrap();
+            for name in expected.split(' ').map(|it| it.trim_start_matches('-')) {
+                assert!(script.contains(name), "{name}");
+                assert!(page.replace('\\', "").contains(name), "{name}");
+            }
         }
     }
 

@@ -29,7 +29,7 @@ use crate::{
 /// How long a task's file system can hang. The daemon gives up on an update after the same time.
 const READ_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Copy the secrets and configs of this node's running tasks to a file, after a recovery
+/// Copy the secrets and configs of this node's tasks to a file, after a recovery
 ///
 /// The file also has the newer values that the daemon has kept from tasks that exited. It contains
 /// every value in plaintext. Pass it to `waxseal node import-values` on a manager, and then delete

@@ -28,6 +28,7 @@ use crate::{
     output::{self, Format, ListFormat, Pairs, Table, decode_response, shown},
 };
 
+// The order decides which heading in the help a command is listed under.
 /// Manage cluster nodes
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
@@ -51,17 +52,17 @@ pub(crate) enum Command {
     /// Renew node certificates now and wait for the new ones
     #[command(arg_required_else_help = true)]
     Renew(renew::Args),
+    Address(address::Args),
     /// List nodes that are waiting to rejoin and nodes whose disk may have been cloned
     Returns(returns::ListArgs),
     /// Approve a node that is waiting to rejoin (see `waxseal node returns`)
     Approve(returns::ApproveArgs),
-    Address(address::Args),
+    /// Show or set how long a node can rejoin unapproved after its certificate expires
+    ReturnWindow(returns::WindowArgs),
     Rejoin(rejoin::Args),
     ExportValues(export_values::Args),
     ImportValues(import_values::Args),
     CopyFile(copy_file::Args),
-    /// Show or set how long after certificate expiration a node can rejoin without approval
-    ReturnWindow(returns::WindowArgs),
 }
 
 #[derive(Debug, clap::Args)]

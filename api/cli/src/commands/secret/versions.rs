@@ -53,7 +53,7 @@ pub(crate) struct UpdateArgs {
     dry_run: bool,
     #[command(flatten)]
     rollout: RolloutArgs,
-    #[arg(long, help = KEEP_NEWER_HELP)]
+    #[arg(long, help = KEEP_NEWER_HELP, help_heading = "Recovery options")]
     keep_newer: bool,
     #[command(flatten)]
     wait: WaitArgs,
@@ -94,7 +94,7 @@ pub(crate) struct RollbackArgs {
     /// Version to restore [default: the most recent previous version that wasn't rejected]
     #[arg(long, value_name = "VERSION", value_parser = clap::value_parser!(u64).range(1..))]
     to: Option<u64>,
-    #[arg(long, help = KEEP_NEWER_HELP)]
+    #[arg(long, help = KEEP_NEWER_HELP, help_heading = "Recovery options")]
     keep_newer: bool,
     #[command(flatten)]
     wait: WaitArgs,

@@ -13,8 +13,9 @@ use crate::{
     output::{self, Format, Pairs, decode_response},
 };
 
-/// Show the cluster's settings and root certificate; JSON output also includes the join tokens
+/// Show the cluster's settings and root certificate
 #[derive(Debug, clap::Args)]
+#[command(after_help = "JSON output also includes the join tokens.")]
 pub(crate) struct Args {
     #[arg(long, value_enum, default_value_t, help = "Output format")]
     format: Format,

@@ -31,6 +31,7 @@ pub(crate) use join::{Join, enter};
 pub(crate) use keys::{join_commands, waxseal_join_command};
 pub(crate) use rotate_keys::{SUGGESTION, warn_about_keys};
 
+// The order decides which heading in the help a command is listed under.
 /// Create, join, leave, or update a cluster
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
@@ -40,9 +41,9 @@ pub(crate) enum Command {
     Update(update::Args),
     Unlock(unlock::Args),
     UnlockKey(keys::UnlockKeyArgs),
-    RotateKeys(rotate_keys::Args),
     Leave(LeaveArgs),
     Inspect(inspect::Args),
+    RotateKeys(rotate_keys::Args),
     /// End the warning about credentials after a recovery, once you have reviewed them
     DismissRecovery,
     /// End the warning about the keys that a former manager had, without replacing them

@@ -41,7 +41,7 @@ and then replace the keys:
     waxseal swarm rotate-keys --compromised
 ";
 
-/// Replace all of the cluster's keys and tokens, and list what you must change yourself
+/// Replace all cluster keys and tokens, and list what you must change yourself
 ///
 /// With autolock, this prints the new unlock key. If the command is interrupted, run it again to
 /// continue. Demote and remove any manager that you no longer trust first.
