@@ -2,7 +2,7 @@
 
 pub(crate) mod audit;
 pub(crate) mod backup;
-mod batch;
+pub(crate) mod batch;
 pub(crate) mod ca;
 pub(crate) mod cert;
 pub(crate) mod completions;

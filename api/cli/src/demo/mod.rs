@@ -22,6 +22,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use waxseal_cluster::shell_word;
 
 use crate::{
+    commands::batch::keep_last,
     failure::{Exit, Failure, runtime_failure},
     output,
 };
@@ -116,7 +117,7 @@ async fn show(args: Args) -> Result<(), Failure> {
         result => result,
     };
     // If a daemon exited, its error is more useful than the timeout that it caused.
-    let result = result.map_err(|failure| {
+    let mut result = result.map_err(|failure| {
         let mut nodes = [&mut demo.manager, &mut demo.worker].into_iter();
         nodes.find_map(DemoNode::unexpected_exit).unwrap_or(failure)
     });
@@ -142,20 +143,37 @@ async fn show(args: Args) -> Result<(), Failure> {
         }
         (None, _) => failure,
     };
-    match (result, torn_down) {
-        (Err(failure), _) if is_stopped => Err(failure.hint("everything has been cleaned up")),
-        (Err(failure), _) => Err(logs_hint(log.failed(failure))),
-        (Ok(()), Err(failure)) => Err(logs_hint(failure)),
-        (Ok(()), Ok(())) => {
-            if let (true, Some(logs)) = (args.keep_logs, &logs) {
-                output::line(format!("the daemons' logs are in {}", logs.display()))?;
-            }
-            if args.console {
-                return output::line("Removed the demo cluster");
-            }
-            log.end()
+    if !is_stopped {
+        result = result.map_err(|failure| log.failed(failure));
+    }
+    outcome(result, is_stopped, torn_down).map_err(logs_hint)?;
+    if let Some(logs) = &logs {
+        output::line(format!("the daemons' logs are in {}", logs.display()))?;
+    }
+    if args.console {
+        return output::line("Removed the demo cluster");
+    }
+    log.end()
+}
+
+/// Combines the results of the tour and the cleanup. If both failed, prints the tour's failure.
+fn outcome(
+    tour: Result<(), Failure>,
+    is_stopped: bool,
+    cleanup: Result<(), Failure>,
+) -> Result<(), Failure> {
+    let mut outcome = tour;
+    match cleanup {
+        Ok(()) if is_stopped => {
+            outcome = outcome.map_err(|it| it.hint("everything has been cleaned up"))
+        }
+        Ok(()) => {}
+        Err(failure) => {
+            let message = format!("the cleanup failed: {}", failure.message);
+            keep_last(&mut outcome, Failure { message, ..failure });
         }
     }
+    outcome
 }
 
 async fn run_steps(demo: &mut DemoCluster, log: &mut StepLog, args: &Args) -> Result<(), Failure> {
@@ -264,5 +282,25 @@ impl Stop {
             _ = self.hangup.recv() => {}
         }
         self.was_received = true;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_stopped_demo_claims_to_have_cleaned_up_only_if_it_did() {
+        // Ctrl-C, and a closed pipe.
+        for exit in [Exit::Refused, Exit::Stopped] {
+            let end = |cleanup| outcome(Err(Failure::new(exit, "")), true, cleanup).unwrap_err();
+            let failed = end(Err(Failure::refused("a mount remains").hint("remove it")));
+            assert_eq!(failed.message, "the cleanup failed: a mount remains");
+            assert_eq!(failed.hint.unwrap(), "remove it");
+            assert_eq!(failed.exit, Exit::Refused);
+            let clean = end(Ok(()));
+            assert_eq!(clean.hint.unwrap(), "everything has been cleaned up");
+            assert_eq!(clean.exit, exit);
+        }
     }
 }
