@@ -4,7 +4,7 @@ use std::collections::HashMap;
 
 use serde_json::Value;
 use waxseal_api_types::docker::TaskSummary;
-use waxseal_client::{Client, Read};
+use waxseal_client::{Client, Request};
 
 use crate::{
     failure::Failure,
@@ -58,7 +58,7 @@ impl Names {
 
 pub(crate) async fn show(
     client: &Client,
-    request: Read<'_, Vec<TaskSummary>>,
+    request: Request<'_, Vec<TaskSummary>>,
     format: ListFormat,
 ) -> Result<(), Failure> {
     let Value::Array(mut tasks) = request.raw().await? else {

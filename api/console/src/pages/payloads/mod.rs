@@ -14,7 +14,7 @@ use waxseal_api_types::{
     sources::{Origins, RetainedValue, SecretOrigin},
     versions::{CurrentValue, Progress, Rollout, StoredCertificate, Unused},
 };
-use waxseal_client::{Client, Error, Read};
+use waxseal_client::{Client, Error, Request};
 use waxseal_text::shell_word;
 
 use super::{STACK_READERS, attention::badge};
@@ -45,11 +45,11 @@ impl Kind {
         self.choose("secrets", "configs")
     }
 
-    pub(super) fn objects(self, api: &Client) -> Read<'_, Vec<Payload>> {
+    pub(super) fn objects(self, api: &Client) -> Request<'_, Vec<Payload>> {
         self.choose(api.secrets(), api.configs())
     }
 
-    pub(super) fn certificates(self, api: &Client) -> Read<'_, Vec<StoredCertificate>> {
+    pub(super) fn certificates(self, api: &Client) -> Request<'_, Vec<StoredCertificate>> {
         self.choose(api.secret_certificates(), api.config_certificates())
     }
 

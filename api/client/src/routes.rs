@@ -14,13 +14,13 @@ use crate::{Client, Error, filters, segment};
 /// A GET request whose response is a `T`. Await it to send it.
 #[must_use = "a request isn't sent until it is awaited"]
 #[derive(Debug)]
-pub struct Read<'a, T> {
+pub struct Request<'a, T> {
     client: &'a Client,
     path: String,
     response: PhantomData<fn() -> T>,
 }
 
-impl<'a, T> Read<'a, T> {
+impl<'a, T> Request<'a, T> {
     /// Appends query parameters, which must already be encoded. An empty string adds nothing.
     pub fn query(mut self, query: &str) -> Self {
         if !query.is_empty() {
@@ -36,12 +36,12 @@ impl<'a, T> Read<'a, T> {
     }
 
     /// Keeps the response as JSON, including the fields that `T` doesn't have.
-    pub fn raw(self) -> Read<'a, Value> {
+    pub fn raw(self) -> Request<'a, Value> {
         self.client.read(self.path)
     }
 }
 
-impl<'a, T: DeserializeOwned + 'a> IntoFuture for Read<'a, T> {
+impl<'a, T: DeserializeOwned + 'a> IntoFuture for Request<'a, T> {
     type Output = Result<T, Error>;
     type IntoFuture = Pin<Box<dyn Future<Output = Self::Output> + Send + 'a>>;
 
@@ -51,8 +51,8 @@ impl<'a, T: DeserializeOwned + 'a> IntoFuture for Read<'a, T> {
 }
 
 impl Client {
-    fn read<T>(&self, path: String) -> Read<'_, T> {
-        Read {
+    fn read<T>(&self, path: String) -> Request<'_, T> {
+        Request {
             client: self,
             path,
             response: PhantomData,
@@ -65,7 +65,7 @@ macro_rules! reads {
     ($($method:ident($($name:ident)?) -> $response:ty = $path:literal;)*) => {
         impl Client {$(
             #[doc = concat!("Returns a request for `GET ", $path, "`.")]
-            pub fn $method(&self $(, $name: &str)?) -> Read<'_, $response> {
+            pub fn $method(&self $(, $name: &str)?) -> Request<'_, $response> {
                 self.read(format!($path $(, $name = segment($name))?))
             }
         )*}
