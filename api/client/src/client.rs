@@ -14,7 +14,7 @@ use bytes::Bytes;
 use http::{HeaderValue, Method, Request, StatusCode, header, response::Parts};
 use http_body_util::{BodyExt, Full, combinators::BoxBody};
 use hyper::body::Incoming;
-use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use serde::{Deserialize, Serialize};
 use tokio::{
     io::{AsyncRead, AsyncWrite},
     net::UnixStream,
@@ -129,145 +129,20 @@ impl Client {
         matches!(self.socket, Socket::Unix(_))
     }
 
-    /// Sends a GET request and decodes the response.
-    pub async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, Error> {
-        let response = self.call(Method::GET, path, None, None).await?;
-        parse(path, &response)
-    }
-
-    /// Gets an object by name or ID.
-    pub async fn get_one<T: DeserializeOwned>(&self, route: &str, name: &str) -> Result<T, Error> {
-        self.get(&format!("{route}/{}", segment(name))).await
-    }
-
-    /// Sends a GET request with registry credentials.
-    pub async fn get_with<T: DeserializeOwned>(
+    /// Returns the response if it is successful, or else its error.
+    pub(crate) async fn successful(
         &self,
         path: &str,
-        credentials: Option<HeaderValue>,
-    ) -> Result<T, Error> {
-        let response = self.call(Method::GET, path, None, credentials).await?;
-        parse(path, &response)
-    }
-
-    /// Sends a POST request and decodes the response.
-    pub async fn post<B: Serialize + ?Sized, T: DeserializeOwned>(
-        &self,
-        path: &str,
-        body: &B,
-    ) -> Result<T, Error> {
-        self.post_with(path, body, None).await
-    }
-
-    /// Sends a POST request with registry credentials.
-    pub async fn post_with<B: Serialize + ?Sized, T: DeserializeOwned>(
-        &self,
-        path: &str,
-        body: &B,
-        credentials: Option<HeaderValue>,
-    ) -> Result<T, Error> {
-        let body = Some(json(body)?);
-        let response = self.call(Method::POST, path, body, credentials).await?;
-        parse(path, &response)
-    }
-
-    /// Sends a POST request, and decodes the response if it has a body.
-    pub async fn post_or_default<B: Serialize + ?Sized, T: DeserializeOwned + Default>(
-        &self,
-        path: &str,
-        body: &B,
-    ) -> Result<T, Error> {
-        match &*self
-            .call(Method::POST, path, Some(json(body)?), None)
-            .await?
-        {
-            [] => Ok(T::default()),
-            response => parse(path, response),
+        response: http::Response<Incoming>,
+    ) -> Result<http::Response<Incoming>, Error> {
+        if response.status().is_success() {
+            return Ok(response);
         }
-    }
-
-    /// Sends a POST request and discards the response body.
-    pub async fn post_ignoring_response<B: Serialize + ?Sized>(
-        &self,
-        path: &str,
-        body: &B,
-    ) -> Result<(), Error> {
-        self.call(Method::POST, path, Some(json(body)?), None)
-            .await
-            .map(drop)
-    }
-
-    /// Sends a POST request without a body, and decodes the response.
-    pub async fn post_for<T: DeserializeOwned>(&self, path: &str) -> Result<T, Error> {
-        parse(path, &self.call(Method::POST, path, None, None).await?)
-    }
-
-    /// Sends a POST request without a body.
-    pub async fn post_empty(&self, path: &str) -> Result<(), Error> {
-        self.call(Method::POST, path, None, None).await.map(drop)
-    }
-
-    /// Sends a DELETE request.
-    pub async fn delete(&self, path: &str) -> Result<(), Error> {
-        self.call(Method::DELETE, path, None, None).await.map(drop)
-    }
-
-    /// Sends a GET request and returns the response body as a stream.
-    pub async fn stream(&self, path: &str) -> Result<Incoming, Error> {
-        self.checked_body(self.send(Method::GET, path, None, None).await?)
-            .await
-    }
-
-    /// Sends a POST request and returns the response body as a stream.
-    pub async fn post_for_stream<B: Serialize + ?Sized>(
-        &self,
-        path: &str,
-        body: &B,
-    ) -> Result<(http::HeaderMap, Incoming), Error> {
-        let response = self
-            .send(Method::POST, path, Some(json(body)?), None)
-            .await?;
-        Ok((
-            response.headers().clone(),
-            self.checked_body(response).await?,
-        ))
-    }
-
-    async fn checked_body(&self, response: http::Response<Incoming>) -> Result<Incoming, Error> {
         let (head, body) = response.into_parts();
-        if head.status.is_success() {
-            Ok(body)
-        } else {
-            Err(decode_error_response(
-                &head,
-                &self.collect_body(body).await?,
-            ))
-        }
+        Err(self.rejection(path, &head, &self.collect_body(body).await?))
     }
 
-    /// Sends a POST request with a streamed body and no response timeout.
-    pub async fn post_stream<T: DeserializeOwned>(
-        &self,
-        path: &str,
-        body: StreamingBody,
-    ) -> Result<T, Error> {
-        let request = Request::post(path);
-        let response = self.send_request(request, path, body).await?;
-        let (head, body) = response.into_parts();
-        let reply = self.collect_body(body).await?;
-        if head.status.is_success() {
-            parse(path, &reply)
-        } else {
-            Err(self.rejection(path, &head, &reply))
-        }
-    }
-
-    /// Sends a POST request with a body that isn't JSON, and discards the response body.
-    pub async fn post_text(&self, path: &str, body: String) -> Result<(), Error> {
-        (self.call(Method::POST, path, Some(body.into()), None).await).map(drop)
-    }
-
-    async fn call(
+    pub(crate) async fn call(
         &self,
         method: Method,
         path: &str,
@@ -365,7 +240,7 @@ impl Client {
         decode_error_response(head, response)
     }
 
-    async fn send(
+    pub(crate) async fn send(
         &self,
         method: Method,
         path: &str,
@@ -384,7 +259,7 @@ impl Client {
         self.send_request(request, path, body).await
     }
 
-    async fn send_request(
+    pub(crate) async fn send_request(
         &self,
         request: http::request::Builder,
         path: &str,
@@ -420,7 +295,7 @@ impl Client {
         }
     }
 
-    async fn collect_body(&self, body: Incoming) -> Result<Bytes, Error> {
+    pub(crate) async fn collect_body(&self, body: Incoming) -> Result<Bytes, Error> {
         let body = http1::read_body(body, MAX_RESPONSE_BYTES).await;
         body.map_err(|error| self.disconnected(error))
     }
@@ -450,12 +325,7 @@ pub(crate) fn json<B: Serialize + ?Sized>(body: &B) -> Result<Bytes, Error> {
     Ok(body.into())
 }
 
-fn parse<T: DeserializeOwned>(path: &str, response: &[u8]) -> Result<T, Error> {
-    serde_json::from_slice(response)
-        .map_err(|error| Error::InvalidResponse(without_query(path), error))
-}
-
-fn without_query(path: &str) -> String {
+pub(crate) fn without_query(path: &str) -> String {
     path.split_once('?').map_or(path, |it| it.0).to_owned()
 }
 
@@ -535,7 +405,7 @@ mod tests {
         let read = async || client.get::<()>("/swarm").await.unwrap_err();
         let command = async {
             assert_matches!(read().await, Error::Rejected { .. });
-            client.post_empty("/swarm/update").await.unwrap();
+            client.leave_swarm().await.unwrap();
             assert_matches!(read().await, Error::AfterChange(_));
         };
         tokio::join!(daemon, command);

@@ -42,7 +42,7 @@ impl Client {
     pub async fn update_node(&self, node: &Node) -> Result<(), Error> {
         let (id, version) = (segment(&node.id), node.version.index);
         let path = format!("/nodes/{id}/update?version={version}");
-        self.post_ignoring_response(&path, &node.spec).await
+        self.post(&path, &node.spec).await
     }
 
     /// Creates a service, with optional registry credentials.
@@ -51,7 +51,8 @@ impl Client {
         spec: &ServiceSpec,
         credentials: Option<HeaderValue>,
     ) -> Result<ServiceCreated, Error> {
-        self.post_with("/services/create", spec, credentials).await
+        let request = self.post("/services/create", spec);
+        request.credentials(credentials).returning().await
     }
 
     /// Reads a service with its complete spec.
@@ -71,8 +72,8 @@ impl Client {
         let (id, version) = (segment(&edited.service.id), edited.service.version.index);
         let suffix = if rollback { "&rollback=previous" } else { "" };
         let path = format!("/services/{id}/update?registryAuthFrom=spec&version={version}{suffix}");
-        self.post_with(&path, &edited.changed_spec(), credentials)
-            .await
+        let request = self.post(&path, &edited.changed_spec());
+        request.credentials(credentials).returning().await
     }
 }
 

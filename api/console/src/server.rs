@@ -19,7 +19,7 @@ use tokio::{
     task::JoinSet,
     time::{sleep, timeout},
 };
-use waxseal_client::{Client, filters, next_body_chunk};
+use waxseal_client::{Client, next_body_chunk};
 use waxseal_text::escape_for_display;
 use zeroize::Zeroizing;
 
@@ -212,9 +212,13 @@ impl Site {
     /// because the browser fetches the page again. If the daemon's stream ends or can't be opened,
     /// this stream ends too, and the browser reconnects.
     async fn events(&self) -> Response {
-        let path = format!("/events?{}", filters(&[("scope", &["swarm"])]));
-        let opened = timeout(IDLE_TIMEOUT, self.options.client.stream(&path)).await;
-        let events = opened.ok().and_then(Result::ok);
+        let request = self.options.client.events();
+        let request = request.filters(&[("scope", &["swarm"])]);
+        let opened = timeout(IDLE_TIMEOUT, request.stream()).await;
+        let events = opened
+            .ok()
+            .and_then(Result::ok)
+            .map(http::Response::into_body);
         // A change can happen between loading the page and opening this stream.
         let first = match events {
             Some(_) => "retry: 2000\ndata: open\n\n",

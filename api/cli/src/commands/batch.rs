@@ -1,6 +1,6 @@
 //! Inspects or removes several objects, and continues after an error.
 
-use waxseal_client::{Client, segment};
+use waxseal_client::Request;
 
 use crate::{
     dry_run,
@@ -45,28 +45,16 @@ pub(crate) struct Removal<'a> {
 }
 
 impl Removal<'_> {
-    /// Deletes each object under `route`.
-    pub(crate) async fn delete(
-        &self,
-        client: &Client,
-        route: &str,
-        names: &[String],
-    ) -> Result<(), Failure> {
-        let delete =
-            async |name: &str| Ok(client.delete(&format!("{route}/{}", segment(name))).await?);
-        self.each(names, delete).await
-    }
-
     /// Removes each object, continuing after errors. Returns the last failure and prints the others.
-    pub(crate) async fn each(
+    pub(crate) async fn each<'a>(
         &self,
         names: &[String],
-        remove: impl AsyncFn(&str) -> Result<(), Failure>,
+        remove: impl Fn(&str) -> Request<'a>,
     ) -> Result<(), Failure> {
         let ([action, done], mut outcome) = (self.action, Ok(()));
         for name in names {
             match remove(name).await {
-                Err(failure) => keep_last(&mut outcome, failure),
+                Err(error) => keep_last(&mut outcome, error.into()),
                 Ok(()) if self.dry_run => {
                     dry_run::would(Format::Table, [format!("{action} {name}")])?;
                 }

@@ -9,8 +9,7 @@ use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 use waxseal_api_types::{
     Concealed,
     ca::{
-        ChangeOptions, NodeContact, NodeProgress, OpenIssuer, RootStatus, RotateRequest,
-        RotateResponse, RotationState,
+        ChangeOptions, NodeContact, NodeProgress, OpenIssuer, RootStatus, RotateRequest, RotationState,
     },
 };
 use waxseal_ca::import;
@@ -27,7 +26,6 @@ use crate::{
     wait::{Wait, WaitFlags},
 };
 
-const ROUTE: &str = "/waxseal/v1/ca";
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Longer than a node's longest delay between attempts to rejoin.
 const RENEWAL_TIMEOUT: Duration = Duration::from_secs(90);
@@ -211,7 +209,7 @@ pub(crate) async fn warn_about_ca(client: &Client) {
 async fn change(client: &Client, args: &RotateArgs, body: &RotateRequest) -> Result<(), Failure> {
     if args.abort {
         let was_compromised = client.root_status().await.unwrap_or_default().compromised;
-        client.post_empty(&format!("{ROUTE}/abort")).await?;
+        client.abort_rotation().await?;
         if was_compromised {
             output::note(
                 "warning: the cluster still trusts the leaked key; to replace it, run `waxseal ca \
@@ -243,10 +241,8 @@ async fn change(client: &Client, args: &RotateArgs, body: &RotateRequest) -> Res
 
 /// Starts or changes a rotation, and prints the reason if the new root isn't cross-signed.
 async fn post_rotation(client: &Client, body: &RotateRequest) -> Result<(), Failure> {
-    let response: RotateResponse = client
-        .post_or_default(&format!("{ROUTE}/rotate"), body)
-        .await?;
-    if let Some(reason) = response.method_reason {
+    let response = client.rotate_root(body).optional().await?;
+    if let Some(reason) = response.and_then(|response| response.method_reason) {
         output::note(format!("note: no cross-signature: {}", shown(&reason)));
     }
     Ok(())

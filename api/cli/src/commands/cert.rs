@@ -13,7 +13,6 @@ use crate::{
     output::{self, Format, ListFormat, Pairs, Table, ago, decode_response, shown, until},
 };
 
-const ROUTE: &str = "/waxseal/v1/certificates";
 /// Number of serial digits shown in the table, which is enough for `inspect` and `revoke`.
 const SHORT_SERIAL_DIGITS: usize = 16;
 
@@ -151,7 +150,7 @@ async fn list(client: &Client, args: ListArgs) -> Result<(), Failure> {
 }
 
 async fn inspect(client: &Client, args: InspectArgs) -> Result<(), Failure> {
-    let read = async |serial: &str| client.get_one(ROUTE, serial).await;
+    let read = async |serial: &str| client.certificate(serial).raw().await;
     let print = |raw| details(decode_response(raw)?).print();
     inspect_each(&args.serials, args.format, read, print).await
 }
@@ -199,15 +198,15 @@ async fn revoke(client: &Client, args: RevokeArgs) -> Result<(), Failure> {
         force: args.force,
     };
     let tokens = ManagerTokens::read(client).await;
-    let path = format!("{ROUTE}/revoke");
+    let request = client.revoke_certificates(&body);
     if args.dry_run {
-        let mut actions = preview_revocation(&body, client.post(&path, &body).await?);
+        let mut actions = preview_revocation(&body, request.optional().await?);
         actions.extend(tokens.preview_losses(client).await);
         dry_run::would(args.format, actions)?;
         warn_about_keys(client).await;
         return Ok(());
     }
-    let done: Revocation = client.post(&path, &body).await?;
+    let done = request.await?;
     output::note(format!(
         "revoked {}",
         counted(done.revoked.len(), "certificate")

@@ -83,9 +83,8 @@ pub(crate) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
     query.extend(since.map(|time| format!("since={}", time.unix())));
     query.extend(until.map(|time| format!("until={}", time.unix())));
     query.retain(|part| !part.is_empty());
-    let mut body = client
-        .stream(&format!("/events?{}", query.join("&")))
-        .await?;
+    let response = client.events().query(&query.join("&")).stream().await?;
+    let mut body = response.into_body();
     // Docker's API doesn't report whether it has dropped any past events.
     if since.or(until).is_some() {
         output::note(

@@ -1,7 +1,6 @@
 //! `waxseal join-token`: manages limited tokens.
 
 use clap::Subcommand;
-use serde_json::Value;
 use waxseal_api_types::{
     Concealed,
     join_tokens::{JoinToken, JoinTokenRequest, NewJoinToken, TokenStatus},
@@ -18,8 +17,6 @@ use crate::{
     flags::{self, pairs},
     output::{self, Format, ListFormat, Table, ago, decode_response, shown, until},
 };
-
-const ROUTE: &str = "/waxseal/v1/join-tokens";
 
 /// Manage limited join tokens, which expire and have a maximum number of uses
 #[derive(Debug, Subcommand)]
@@ -93,7 +90,7 @@ async fn create(client: &Client, args: CreateArgs) -> Result<(), Failure> {
         cidrs: args.cidrs,
         labels,
     };
-    let mut raw: Value = client.post(ROUTE, &body).await?;
+    let mut raw = client.create_join_token(&body).raw().await?;
     let address = async { manager_address(client, &client.info().await?.swarm.node_id).await };
     if args.format == Format::Json && !args.quiet {
         // The token is shown only once, so print it even if the address is unknown.
@@ -157,7 +154,7 @@ async fn list(client: &Client, args: ListArgs) -> Result<(), Failure> {
 pub(crate) async fn revoke_all(client: &Client) -> Result<(), Failure> {
     for token in client.join_tokens().await? {
         if token.standing != TokenStatus::Revoked {
-            client.delete(&format!("{ROUTE}/{}", token.id)).await?;
+            client.revoke_join_token(&token.id).await?;
         }
     }
     Ok(())
@@ -168,5 +165,7 @@ async fn revoke(client: &Client, args: RevokeArgs) -> Result<(), Failure> {
         action: ["revoke join token", "revoked join token"],
         dry_run: args.dry_run,
     };
-    removal.delete(client, ROUTE, &args.ids).await
+    removal
+        .each(&args.ids, |id| client.revoke_join_token(id))
+        .await
 }

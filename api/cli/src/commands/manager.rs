@@ -9,8 +9,6 @@ use crate::{
     output::{self, ListFormat, Table, shown},
 };
 
-const ROUTE: &str = "/waxseal/v1/managers";
-
 /// List managers, or give this node a manager's new address
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
@@ -94,9 +92,7 @@ async fn list(client: &Client, args: ListArgs) -> Result<(), Failure> {
 
 async fn peer(client: &Client, args: PeerArgs) -> Result<(), Failure> {
     let body = PeerRequest { addr: args.addr };
-    client
-        .post_ignoring_response(&format!("{ROUTE}/peer"), &body)
-        .await?;
+    client.contact_manager(&body).await?;
     output::line(format!(
         "this node is now connecting to the manager at {}; run `waxseal status` to check the \
          result",

@@ -41,7 +41,7 @@ pub(crate) struct Args {
 
 /// Prints the warning about credentials after a recovery, if there is one.
 pub(crate) async fn warn_about_recovery(client: &Client) {
-    let status = client.get::<NodeStatus>("/waxseal/v1/status").await;
+    let status = client.status().await;
     for concern in status.map(|status| status.concerns).unwrap_or_default() {
         if concern.code == WarningCode::CredentialsMayBeStale {
             output::note(format!("warning: {}", shown(&concern.message)));
@@ -68,7 +68,7 @@ pub(crate) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
     if args.wait.is_requested() {
         ready::wait(client, args.wait.timeout).await?;
     }
-    let raw: serde_json::Value = client.get("/waxseal/v1/status").await?;
+    let raw = client.status().raw().await?;
     let is_locked = raw["state"] == LocalNodeState::Locked.as_str();
     match args.format {
         Format::Json => output::json(&raw)?,
@@ -83,7 +83,7 @@ pub(crate) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
 
 /// Returns the local node's state, such as `active` or `locked`.
 pub(crate) async fn state(client: &Client) -> Result<LocalNodeState, Failure> {
-    Ok(client.get::<NodeStatus>("/waxseal/v1/status").await?.state)
+    Ok(client.status().await?.state)
 }
 
 fn print(status: &NodeStatus) -> Result<(), Failure> {

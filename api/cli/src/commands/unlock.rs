@@ -8,7 +8,7 @@ use waxseal_api_types::{
     Concealed, WarningCode,
     docker::LocalNodeState,
     findings::Coverage,
-    status::{LocalRole, NodeStatus},
+    status::LocalRole,
     unlock::{ShareProgress, ShareRequest},
 };
 use waxseal_autolock::unlock::saved_text::EntryKind;
@@ -130,7 +130,7 @@ async fn check_restart(client: &Client) -> Result<&'static str, Failure> {
         ))
         .hint("have the unlock key ready before you restart the daemon")
     };
-    let status: NodeStatus = client.get("/waxseal/v1/status").await?;
+    let status = client.status().await?;
     match (&status.state, &status.role) {
         (LocalNodeState::Inactive, _) | (_, Some(LocalRole::Worker)) => {
             return Ok("this node isn't a manager, so it needs no unlock key");
@@ -168,13 +168,12 @@ async fn add_share(client: &Client, share: &str) -> Result<bool, Failure> {
     let body = ShareRequest {
         share: Concealed(share.to_owned().into()),
     };
-    let progress: ShareProgress = client.post("/waxseal/v1/unlock/share", &body).await?;
     let ShareProgress {
         number,
         collected,
         threshold,
         unlocked,
-    } = progress;
+    } = client.add_share(&body).await?;
     if unlocked {
         return Ok(true);
     }
@@ -190,7 +189,5 @@ async fn add_share(client: &Client, share: &str) -> Result<bool, Failure> {
 
 pub(crate) async fn with_key(client: &Client, key: &str) -> Result<(), Failure> {
     let body = Body { unlock_key: key };
-    Ok(client
-        .post_ignoring_response("/swarm/unlock", &body)
-        .await?)
+    Ok(client.post("/swarm/unlock", &body).await?)
 }

@@ -3,9 +3,7 @@
 use std::time::Duration;
 
 use clap::Subcommand;
-use waxseal_api_types::unlock::{
-    PeerUnlock, PeerUnlockRequest, SplitRequest, UnlockShares, Unlocked,
-};
+use waxseal_api_types::unlock::{PeerUnlock, PeerUnlockRequest, SplitRequest, Unlocked};
 use waxseal_client::Client;
 use waxseal_cluster::exact_duration;
 
@@ -116,7 +114,7 @@ async fn split(client: &Client, args: &SplitArgs) -> Result<(), Failure> {
         shares: args.shares,
         threshold: args.threshold,
     };
-    let made: UnlockShares = client.post("/waxseal/v1/unlock-key/split", &body).await?;
+    let made = client.split_unlock_key(&body).await?;
     if args.format == Format::Json && !args.quiet {
         return output::json(&made);
     }
@@ -163,9 +161,7 @@ async fn peers(client: &Client, args: PeersArgs) -> Result<(), Failure> {
                 args.networks
             },
         };
-        client
-            .post_ignoring_response("/waxseal/v1/unlock-key/peers", &body)
-            .await?;
+        client.set_peer_unlock(&body).await?;
     }
     let raw = client.peer_unlock().raw().await?;
     let is_enabled = raw["enabled"] == true;
@@ -217,7 +213,7 @@ fn print_policy(policy: &PeerUnlock) -> Result<(), Failure> {
 }
 
 async fn log(client: &Client, args: &LogArgs) -> Result<(), Failure> {
-    let raw: serde_json::Value = client.get("/waxseal/v1/unlocks").await?;
+    let raw = client.unlocks().raw().await?;
     if args.format == Format::Json && !args.quiet {
         return output::json(&raw);
     }

@@ -47,9 +47,9 @@ async fn ensure_image(client: &Client, image: &str) -> Result<Outcome<()>, Failu
     if client.get::<Value>(&path).await.is_ok() {
         return Ok(Outcome::line("the engine already has the image"));
     }
-    let pull = format!("/images/create?fromImage={}&tag=latest", segment(image));
+    let pull = format!("fromImage={}&tag=latest", segment(image));
     // The engine responds with 200 even if the pull fails, so check for the image afterward.
-    let pulled = client.post_empty(&pull).await;
+    let pulled = client.pull_image().query(&pull).await;
     let found = pulled.and(client.get::<Value>(&path).await);
     found.map_err(|error| Failure::from(error).hint(IMAGE_HINT))?;
     Ok(Outcome::line("the engine pulled the image"))

@@ -1,7 +1,7 @@
 //! The steps that show how the cluster protects its keys: root rotation, backups, and autolock.
 
 use waxseal_api_types::docker::{LocalNodeState, NodeState};
-use waxseal_client::Client;
+use waxseal_client::{Client, PayloadKind};
 
 use super::{
     node::DemoNode,
@@ -122,7 +122,7 @@ async fn unlock_manager(client: &Client, key: &str) -> Result<Outcome<()>, Failu
 }
 
 async fn check_unchanged(client: &Client, reader: &Reader) -> Result<Outcome<()>, Failure> {
-    let secret = client.secret(SECRET_NAME).await?;
+    let secret = client.payload(PayloadKind::Secret, SECRET_NAME).await?;
     if secret.id != reader.secret_id {
         return Err(Failure::refused("the secret's ID changed"));
     }

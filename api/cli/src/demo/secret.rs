@@ -279,13 +279,13 @@ impl Reader {
 
     pub(super) async fn remove(self, log: &mut StepLog, client: &Client) -> Result<(), Failure> {
         let work = async {
-            client.delete(&format!("/services/{SERVICE_NAME}")).await?;
+            client.remove_service(SERVICE_NAME).await?;
             poll_until("the task to exit", async || {
                 let has_exited = (!is_alive(self.task.pid)).then_some(());
                 Ok(has_exited.ok_or_else(|| "it is still running".to_owned()))
             })
             .await?;
-            client.delete(&format!("/secrets/{SECRET_NAME}")).await?;
+            client.remove_payload(SECRET.api, SECRET_NAME).await?;
             if !client.secrets().await?.is_empty() {
                 return Err(Failure::refused("the secret still exists"));
             }

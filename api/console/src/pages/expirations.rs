@@ -67,7 +67,7 @@ pub(super) async fn list(cx: &Context<'_>) -> Result<Markup, Error> {
 
 /// Returns the certificates in secrets or configs that could make the list.
 async fn stored(cx: &Context<'_>, kind: Kind) -> Result<Vec<Expiration>, Error> {
-    let all = cx.read_as_admin(kind.certificates(cx.api)).await?;
+    let all = cx.read_as_admin(cx.api.stored_certificates(kind)).await?;
     let all = all.into_iter().filter_map(|certificate| {
         Some(Expiration {
             end: certificate.expires_at?.0,
@@ -86,7 +86,7 @@ async fn stored(cx: &Context<'_>, kind: Kind) -> Result<Vec<Expiration>, Error> 
     if ids.is_empty() {
         return Ok(selected);
     }
-    for object in kind.objects(cx.api).filters(&[("id", &ids)]).await? {
+    for object in cx.api.payloads(kind).filters(&[("id", &ids)]).await? {
         let key = Some((kind, object.id));
         if let Some(found) = selected.iter_mut().find(|it| it.object == key) {
             found.name = object.spec.name;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use maud::html;
 use time::OffsetDateTime;
 use tokio::time::timeout;
-use waxseal_client::{Error, next_body_chunk, segment};
+use waxseal_client::{Error, next_body_chunk};
 
 use super::services;
 use crate::{
@@ -103,8 +103,8 @@ pub(super) async fn page(cx: &Context<'_>) -> Result<Page, Error> {
 /// Returns the log stream's bytes, and whether they are complete.
 async fn read(cx: &Context<'_>, id: &str) -> Result<(Vec<u8>, bool), Error> {
     let query = format!("stdout=1&stderr=1&timestamps=1&details=1&tail={MAX_LINES}");
-    let path = format!("/services/{}/logs?{query}", segment(id));
-    let mut body = cx.api.stream(&path).await?;
+    let response = cx.api.service_logs(id).query(&query).stream().await?;
+    let mut body = response.into_body();
     let mut bytes = Vec::new();
     let reading = async {
         while bytes.len() < MAX_READ_BYTES {

@@ -197,7 +197,7 @@ async fn references(
         return Ok(html! {});
     }
     let ids = Vec::from_iter(references.iter().map(|(id, _)| *id));
-    let request = kind.objects(cx.api).filters(&[("id", &ids)]);
+    let request = cx.api.payloads(kind).filters(&[("id", &ids)]);
     let visible = cx.read_for(STACK_READERS, request).await?;
     Ok(html! {
         @for (id, name) in references {

@@ -20,8 +20,6 @@ use crate::{
     point_in_time::{PointInTime, SINCE_HELP},
 };
 
-const ROUTE: &str = "/waxseal/v1/audit";
-
 /// Search, export, and verify the audit log
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
@@ -75,7 +73,7 @@ async fn show(
     args: ShowArgs,
     part: fn(AuditStatus) -> String,
 ) -> Result<(), Failure> {
-    let status: AuditStatus = client.get(ROUTE).await?;
+    let status = client.audit_status().await?;
     match args.format {
         Format::Json => output::json(&status),
         Format::Table => {
@@ -91,15 +89,16 @@ async fn export(client: &Client, args: ExportArgs) -> Result<(), Failure> {
         .from
         .or(after.as_ref().map(|checkpoint| checkpoint.size));
     if let Some(from) = from {
-        check_resumption(&client.get(ROUTE).await?, from, after.as_ref())?;
+        check_resumption(&client.audit_status().await?, from, after.as_ref())?;
     }
     if let Some(since) = PointInTime::from_flag("since", args.since.as_deref())? {
         from = search::first_since(client, since).await?;
         search::warn_about_deleted_records(client, since).await?;
     }
-    let mut path = format!("{ROUTE}/export?follow={}", args.follow);
-    path.extend(from.map(|from| format!("&from={from}")));
-    let mut body = client.stream(&path).await?;
+    let mut query = format!("follow={}", args.follow);
+    query.extend(from.map(|from| format!("&from={from}")));
+    let response = client.audit_export().query(&query).stream().await?;
+    let mut body = response.into_body();
     let mut pending = Vec::new();
     while let Some(data) = next_body_chunk(&mut body, "audit records").await? {
         pending.extend_from_slice(&data);

@@ -23,8 +23,6 @@ use crate::{
     wait::Wait,
 };
 
-const ROUTE: &str = "/waxseal/v1/backup";
-
 /// Back up the cluster's state to an encrypted file
 ///
 /// You can run this on any manager, and the cluster keeps accepting changes in the meantime. The
@@ -70,13 +68,14 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
     if args.dry_run {
         let claim = |path: &Path| Ok(NewFile::is_available(path)?.then_some(()));
         let path = claim_file(&args.file, claim).await?.map(|(path, ())| path);
-        client.post_ignoring_response(ROUTE, &body).await?;
+        client.create_backup(&body).await?;
         return preview(client, &args, path, !body.recipients.is_empty()).await;
     }
     let failed = |error| cannot_write(&args.file, &error);
     let new = claim_file(&args.file, NewFile::begin).await?;
-    let (headers, mut response) = client.post_for_stream(ROUTE, &body).await?;
-    let version = headers
+    let (head, mut response) = client.create_backup(&body).stream().await?.into_parts();
+    let version = head
+        .headers
         .get("waxseal-state-version")
         .and_then(|value| value.to_str().ok()?.parse().ok());
     let Some((path, mut new)) = new else {
@@ -230,13 +229,10 @@ async fn record_backup_stored(
         .map(|version| version.to_string())
         .unwrap_or_default();
     let query = format!(
-        "?state_version={version}&piped={}",
+        "state_version={version}&piped={}",
         destination == Destination::Pipe
     );
-    if let Err(error) = client
-        .post_empty(&format!("/waxseal/v1/backup/stored{query}"))
-        .await
-    {
+    if let Err(error) = client.record_backup().query(&query).await {
         output::note(format!(
             "warning: the backup is complete, but `waxseal status` may not show it: {}",
             Failure::from(error).message

@@ -96,7 +96,7 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
     };
     let mut content = opened.content;
     let body = streamed_body(&options, move |out| io::copy(&mut content, out).map(drop));
-    let response: Restored = client.post_stream("/waxseal/v1/restore", body).await?;
+    let response = client.restore().upload(body).await?;
     // Deliver the new unlock key before anything else can fail.
     let print = async |result: &mut Value| print_result(client, &response, result).await;
     let printed = delivery::report(client, args.format, print).await;

@@ -8,7 +8,7 @@ use waxseal_api_types::ca::{
 use waxseal_client::{Client, without_rpc_prefix};
 use waxseal_cluster::counted;
 
-use super::{ROUTE, RotateArgs, post_rotation, print_options};
+use super::{RotateArgs, post_rotation, print_options};
 use crate::{
     commands::{lost_tokens, swarm::warn_about_keys},
     dry_run,
@@ -45,8 +45,7 @@ pub(super) async fn show(
 }
 
 pub(super) async fn fetch(client: &Client, body: &RotateRequest) -> Result<RotationPlan, Failure> {
-    let path = format!("{ROUTE}/plan");
-    let mut plan: RotationPlan = client.without_dry_run().post(&path, body).await?;
+    let mut plan = client.without_dry_run().plan_rotation(body).await?;
     plan.error = plan
         .error
         .map(|error| without_rpc_prefix(&error).to_owned());
@@ -126,7 +125,7 @@ fn print_nodes(status: &RootStatus) -> Result<(), Failure> {
 }
 
 pub(super) async fn dry_run_abort(client: &Client, format: Format) -> Result<(), Failure> {
-    client.post_empty(&format!("{ROUTE}/abort")).await?;
+    client.abort_rotation().await?;
     let status = client.root_status().await?;
     let root = status.root_digest;
     let cancel = format!("cancel the rotation, and keep the root {root}");

@@ -1,7 +1,6 @@
 //! `waxseal engine adopt`: merges an engine that joined as a separate node into its host's node.
 
-use waxseal_api_types::nodes::EngineHost;
-use waxseal_client::{Client, segment};
+use waxseal_client::Client;
 
 use crate::{
     failure::Failure,
@@ -23,8 +22,7 @@ pub(crate) struct Args {
 
 pub(super) async fn run(client: &Client, args: &Args) -> Result<(), Failure> {
     let node = client.node(&args.node).await?;
-    let path = format!("/waxseal/v1/nodes/{}/adopt", segment(&node.id));
-    let host: EngineHost = client.post_for(&path).await?;
+    let host = client.adopt_engine(&node.id).await?;
     for warning in &host.warnings {
         output::note(format!("warning: {}", output::shown(warning)));
     }

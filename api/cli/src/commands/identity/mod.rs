@@ -10,7 +10,7 @@ use waxseal_api_types::identity::{
     IdentityState::{Current, Stopping},
     IdentityStatus, IdentityUpdateRequest, TaskIdentity,
 };
-use waxseal_client::{Client, segment};
+use waxseal_client::Client;
 use waxseal_cluster::{counted, exact_duration, shell_word};
 
 use crate::{
@@ -21,8 +21,6 @@ use crate::{
     output::{self, Format, ListFormat, Pairs, Table, decode_response, shown},
     wait::{Wait, WaitFlags},
 };
-
-const ROUTE: &str = "/waxseal/v1/identity";
 
 /// Manage certificates and tokens for services
 #[derive(Debug, Subcommand)]
@@ -194,9 +192,7 @@ fn print_tasks(tasks: &[TaskIdentity]) -> Result<(), Failure> {
 }
 
 async fn renew(client: &Client, args: &RenewArgs) -> Result<(), Failure> {
-    let service = segment(&args.service);
-    let path = format!("/waxseal/v1/services/{service}/identities/renew");
-    client.post_empty(&path).await?;
+    client.renew_identities(&args.service).await?;
     let mut placed = Vec::new();
     let outcome = args
         .format
@@ -267,8 +263,7 @@ async fn update(client: &Client, args: UpdateArgs) -> Result<(), Failure> {
         add_dns_suffixes: args.dns_suffix,
         remove_dns_suffixes: args.dns_suffix_rm,
     };
-    let path = format!("{ROUTE}/update");
-    client.post_ignoring_response(&path, &body).await?;
+    client.update_identity(&body).await?;
     if body.trust_domain.is_some() {
         warn_about_keys(client).await;
     }

@@ -8,10 +8,8 @@ use std::{
 };
 
 use clap::ValueEnum;
-use waxseal_api_types::identity::IdentityBundle;
 use waxseal_client::Client;
 
-use super::ROUTE;
 use crate::{
     failure::Failure,
     output::{self, shown},
@@ -48,12 +46,8 @@ pub(crate) struct OidcArgs {
     directory: PathBuf,
 }
 
-async fn fetch(client: &Client) -> Result<IdentityBundle, Failure> {
-    Ok(client.get(&format!("{ROUTE}/bundle")).await?)
-}
-
 pub(super) async fn bundle(client: &Client, args: &BundleArgs) -> Result<(), Failure> {
-    let bundle = fetch(client).await?;
+    let bundle = client.identity_bundle().await?;
     let text = match args.format {
         BundleFormat::Pem => bundle.pem,
         BundleFormat::Spiffe => bundle.spiffe,
@@ -65,7 +59,7 @@ pub(super) async fn bundle(client: &Client, args: &BundleArgs) -> Result<(), Fai
 }
 
 pub(super) async fn oidc(client: &Client, args: &OidcArgs) -> Result<(), Failure> {
-    let bundle = fetch(client).await?;
+    let bundle = client.identity_bundle().await?;
     if bundle.issuer.is_empty() {
         return Err(Failure::refused("no issuer URL is set").hint(
             "run `waxseal identity update --issuer URL` with the URL at which you will serve these \

@@ -11,7 +11,7 @@ use waxseal_ca::service::JwtKey;
 use waxseal_client::Client;
 use waxseal_cluster::{chain_text, counted};
 
-use super::{ROUTE, decode_response, print_tasks};
+use super::{decode_response, print_tasks};
 use crate::{
     commands::swarm::warn_about_keys,
     dry_run,
@@ -80,8 +80,7 @@ pub(super) async fn root(client: &Client, args: &RootArgs) -> Result<(), Failure
     }
     let before = client.identity_status().await?;
     let switch = algorithm_switch(&before).filter(|_| args.compromised);
-    let path = format!("{ROUTE}/rotate");
-    client.post_ignoring_response(&path, &body).await?;
+    client.rotate_identity(&body).await?;
     if args.dry_run {
         warn_about_keys(client).await;
         let tasks = counted(before.tasks, "task");
@@ -156,9 +155,7 @@ pub(crate) async fn replace_root(
             compromised,
             ..IdentityRotateRequest::default()
         };
-        client
-            .post_ignoring_response(&format!("{ROUTE}/rotate"), &body)
-            .await?;
+        client.rotate_identity(&body).await?;
     }
     let offline = wait(client, compromised, None, &mut None)
         .await?
@@ -226,8 +223,7 @@ pub(super) async fn jwt(client: &Client, args: &JwtArgs) -> Result<(), Failure> 
         })?;
         body.key = Concealed(key.key_pem());
     }
-    let path = format!("{ROUTE}/rotate-jwt");
-    client.post_ignoring_response(&path, &body).await?;
+    client.rotate_jwt_key(&body).await?;
     warn_about_keys(client).await;
     if args.dry_run {
         // This route shows the real state, not the dry run's.

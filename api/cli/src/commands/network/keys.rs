@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use waxseal_api_types::networks::NetworkKeyRotation;
-use waxseal_client::Client;
+use waxseal_client::{Client, Request};
 
 use crate::{
     commands::swarm::warn_about_keys,
@@ -15,7 +15,6 @@ use crate::{
     wait::{Wait, WaitFlags},
 };
 
-const ROTATE: &str = "/waxseal/v1/networks/keys/rotate";
 /// Polling interval. Nodes confirm new keys in heartbeats, sent every 5 seconds by default.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(300);
@@ -44,7 +43,7 @@ pub(super) async fn run(client: &Client, args: RotateArgs) -> Result<(), Failure
         warn_about_keys(client).await;
         return Ok(());
     }
-    client.post_empty(&rotation_path(args.once)).await?;
+    rotation(client, args.once).ignore().await?;
     warn_about_keys(client).await;
     let progress = client.network_keys().await?;
     let keys = if args.once {
@@ -58,8 +57,10 @@ pub(super) async fn run(client: &Client, args: RotateArgs) -> Result<(), Failure
     dry_run::would(args.format, actions)
 }
 
-fn rotation_path(once: bool) -> String {
-    format!("{ROTATE}?all={}", !once)
+fn rotation(client: &Client, once: bool) -> Request<'_, NetworkKeyRotation> {
+    client
+        .rotate_network_keys()
+        .query(&format!("all={}", !once))
 }
 
 pub(crate) async fn rotate(
@@ -67,8 +68,7 @@ pub(crate) async fn rotate(
     once: bool,
     flags: WaitFlags,
 ) -> Result<Value, Failure> {
-    let rotated: NetworkKeyRotation = client.post_for(&rotation_path(once)).await?;
-    let mut result = json!(rotated);
+    let mut result = json!(rotation(client, once).await?);
     if once || flags.detach {
         output::line("sending new keys to the engines; traffic won't be interrupted")?;
         return Ok(result);

@@ -19,7 +19,6 @@ use crate::{
 };
 
 const ROUTE: &str = "/networks";
-const MTU: &str = "/waxseal/v1/networks/mtu";
 
 /// Inspect cluster networks and rotate their encryption keys
 #[derive(Debug, Subcommand)]
@@ -247,10 +246,10 @@ fn print(raw: Value) -> Result<(), Failure> {
 async fn show_or_set_mtu(client: &Client, mtu: Option<u32>, format: Format) -> Result<(), Failure> {
     if mtu.is_some() {
         let setting = NetworkMtu { mtu };
-        client.post_ignoring_response(MTU, &setting).await?;
+        client.set_network_mtu(&setting).await?;
         return format.print(&setting, || Ok(()));
     }
-    let setting: NetworkMtu = client.get(MTU).await?;
+    let setting = client.network_mtu().await?;
     format.print(&setting, || match setting.mtu {
         None | Some(0) => output::line("engine default (1500)"),
         Some(mtu) => output::line(mtu.to_string()),

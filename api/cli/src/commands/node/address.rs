@@ -12,7 +12,6 @@ use crate::{
     output::{self, Format, Table, shown},
 };
 
-const ROUTE: &str = "/waxseal/v1/addresses";
 const RESTART: &str = "restart this node's service containers and disconnect its other containers \
     from overlay networks, because its Docker Engine has to join again";
 
@@ -50,7 +49,7 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
         &args.data_path_addr,
     ];
     if flags.iter().all(|flag| flag.is_none()) {
-        return print(&client.get(ROUTE).await?, args.format);
+        return print(&client.addresses().await?, args.format);
     }
     let mut request = AddressRequest {
         change: AddressChange {
@@ -61,10 +60,10 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
         dry_run: true,
         restart_containers: false,
     };
-    let plan: NodeAddresses = match client.post(ROUTE, &request).await? {
+    let plan = match client.change_addresses(&request).optional().await? {
         Some(plan) => plan,
         // Waxseal 0.5 has only the request's own dry run, which it records in the audit log.
-        None => client.without_dry_run().post(ROUTE, &request).await?,
+        None => client.without_dry_run().change_addresses(&request).await?,
     };
     print_notes(&plan);
     if args.dry_run {
@@ -93,7 +92,7 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
     request.dry_run = false;
     request.restart_containers = plan.restarts_containers || args.yes;
     output::note("changing this node's addresses; this can take up to a minute");
-    let mut changed: NodeAddresses = client.post(ROUTE, &request).await?;
+    let mut changed = client.change_addresses(&request).await?;
     changed.notes.retain(|note| !plan.notes.contains(note));
     print(&changed, args.format)
 }

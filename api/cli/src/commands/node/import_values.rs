@@ -102,8 +102,8 @@ pub(super) async fn run(client: &Client, args: &Args) -> Result<(), Failure> {
     for save in std::mem::take(&mut plan.saves) {
         let (name, mut has_changed) = (&save.exported.name, false);
         if !args.unlisted.contains(name) && save.awaited.is_none_or(|value| value.exists) {
-            let found = secret::versions::read(client, kind(save.exported.is_config), name).await?;
-            has_changed = found["changed_since_recovery"] == true;
+            let found = client.versions(kind(save.exported.is_config).api, name);
+            has_changed = found.await?.changed_since_recovery;
         }
         plan.add_unless_superseded(save, has_changed, &args.preferred);
     }
@@ -377,8 +377,10 @@ async fn release_nodes(
                 discard_unsaved: !node.is_saved(),
             };
             if client.is_dry_run() {
-                let path = returns::approval_path(&node.node_id);
-                client.post_ignoring_response(&path, &request).await?;
+                client
+                    .approve_node(&node.node_id, &request)
+                    .ignore()
+                    .await?;
                 dry_run::would(Format::Table, [format!("approve node {}", node.node_id)])?;
             } else {
                 returns::approve_node(client, &node.node_id, &request).await?;
@@ -412,7 +414,7 @@ async fn create(client: &Client, value: &UnsavedValue, data: &Base64) -> Result<
             .map(drop);
     }
     let spec = json!({"Name": name, "Labels": labels, "Driver": {"Name": "generate"}});
-    (client.post_ignoring_response("/secrets/create", &spec)).await?;
+    client.post("/secrets/create", &spec).await?;
     let change = || VersionUpdate {
         name: name.clone(),
         ..VersionUpdate::default()
@@ -442,8 +444,7 @@ async fn send(client: &Client, kind: Kind, change: VersionUpdate) -> Result<(), 
         changes: vec![change],
         ..VersionsRequest::default()
     };
-    let path = format!("/waxseal/v1{}/versions", kind.route);
-    Ok(client.post_ignoring_response(&path, &request).await?)
+    Ok(client.change_versions(kind.api, &request).ignore().await?)
 }
 
 #[cfg(test)]

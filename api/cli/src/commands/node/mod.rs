@@ -12,7 +12,7 @@ pub(crate) mod unsaved;
 use clap::Subcommand;
 use serde_json::{Value, json};
 use waxseal_api_types::docker::{Node, NodeRole};
-use waxseal_client::{Client, segment};
+use waxseal_client::Client;
 use waxseal_cluster::{rounded_duration, shell_word};
 
 use crate::{
@@ -359,12 +359,8 @@ async fn update(client: &Client, args: UpdateArgs) -> Result<(), Failure> {
 }
 
 async fn remove(client: &Client, args: &RemoveArgs) -> Result<(), Failure> {
-    let query = if args.force { "?force=1" } else { "" };
-    let remove = async |name: &str| {
-        Ok(client
-            .delete(&format!("/nodes/{}{query}", segment(name)))
-            .await?)
-    };
+    let query = if args.force { "force=1" } else { "" };
+    let remove = |name: &str| client.remove_node(name).query(query);
     let removal = Removal {
         action: ["remove node", "removed node"],
         dry_run: args.dry_run,

@@ -2,10 +2,7 @@
 
 use std::time::Duration;
 
-use waxseal_api_types::{
-    Concealed,
-    nodes::{RejoinProgress, RejoinRequest},
-};
+use waxseal_api_types::{Concealed, nodes::RejoinRequest};
 use waxseal_client::Client;
 
 use crate::{
@@ -15,7 +12,6 @@ use crate::{
     wait::{Wait, WaitFlags},
 };
 
-const ROUTE: &str = "/waxseal/v1/rejoin";
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const CONNECTING: &str = "connecting to the manager";
 
@@ -47,7 +43,7 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
         addr: args.manager,
         token: Concealed(args.token.read()?),
     };
-    let first: RejoinProgress = client.post(ROUTE, &request).await?;
+    let first = client.rejoin(&request).await?;
     if args.wait.detach {
         let state = shown(first.waits_for.as_deref().unwrap_or(CONNECTING));
         return args.format.print(&first, || output::line(state));
@@ -57,13 +53,13 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
         .hint("the node keeps trying; run `waxseal status` to check, or run this command again")
         .every(POLL_INTERVAL);
     let waiting = wait.until(async |wait| {
-        let mut progress: RejoinProgress = client.get(ROUTE).await?;
+        let mut progress = client.rejoin_progress().await?;
         if let Some(error) = progress.error {
             return Err(Failure::refused(error));
         }
         // The daemon doesn't store the token, so it forgets a pending request when it restarts.
         if !(is_accepted || progress.is_accepted || progress.is_pending) {
-            progress = client.post(ROUTE, &request).await?;
+            progress = client.rejoin(&request).await?;
         }
         is_accepted |= progress.is_accepted;
         if is_accepted && progress.has_session {

@@ -8,7 +8,7 @@ use std::{
 use serde::Serialize;
 use tokio::time::Instant;
 use waxseal_api_types::certificates::{NodeCertificate, RenewalState};
-use waxseal_client::{Client, segment};
+use waxseal_client::Client;
 
 use super::read;
 use crate::{
@@ -134,7 +134,11 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
             && began.elapsed() < MAX_SENDING_TIME
             && let Some(node) = queued.pop_front()
         {
-            match request_node_renewal(client, &node).await {
+            match client
+                .renew_node(&node.node_id)
+                .await
+                .map_err(Failure::from)
+            {
                 Err(failure) if failure.is_transient && !args.wait.detach && !wait.is_late() => {
                     queued.push_front(node);
                     return Err(failure);
@@ -157,11 +161,6 @@ async fn certificates(client: &Client) -> Result<BTreeMap<String, NodeCertificat
     let listed = client.node_certificates().await?;
     let by_id = listed.into_iter().map(|node| (node.node_id.clone(), node));
     Ok(by_id.collect())
-}
-
-async fn request_node_renewal(client: &Client, node: &NodeCertificate) -> Result<(), Failure> {
-    let path = format!("/waxseal/v1/nodes/{}/renew", segment(&node.node_id));
-    Ok(client.post_empty(&path).await?)
 }
 
 /// Returns the outcome for a node, or `None` while its renewal is pending.

@@ -7,7 +7,7 @@ use waxseal_api_types::nodes::{
     Approval, Approvals, ApproveRequest, PossibleClone, ReturnWindowRequest, ReturningNode,
     Returns, Waiting,
 };
-use waxseal_client::{Client, segment};
+use waxseal_client::Client;
 use waxseal_cluster::{counted, exact_duration};
 
 use super::unsaved;
@@ -19,9 +19,6 @@ use crate::{
     output::{self, Format, ListFormat, Table, shown},
     wait::WaitFlags,
 };
-
-const ROUTE: &str = "/waxseal/v1/returns";
-const APPROVE_RESTORED: &str = "/waxseal/v1/returns/approve-restored";
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct ListArgs {
@@ -209,12 +206,14 @@ async fn preview_approval(client: &Client, args: &ApproveArgs) -> Result<(), Fai
     // If the daemon doesn't support dry runs, there is no response.
     let approved = match &args.node {
         Some(node) => {
-            let approval: Option<Approval> =
-                client.post(&approval_path(node), &args.request()).await?;
+            let approval = client
+                .approve_node(node, &args.request())
+                .optional()
+                .await?;
             approval.map(|approval| vec![approval.node_id])
         }
         None => {
-            let approvals: Option<Approvals> = client.post_for(APPROVE_RESTORED).await?;
+            let approvals = client.approve_restored().optional().await?;
             approvals.map(|approvals| approvals.node_ids)
         }
     };
@@ -251,7 +250,7 @@ async fn preview_approval(client: &Client, args: &ApproveArgs) -> Result<(), Fai
 }
 
 pub(crate) async fn approve_restored(client: &Client) -> Result<Vec<String>, Failure> {
-    let Approvals { node_ids } = client.post_for(APPROVE_RESTORED).await?;
+    let Approvals { node_ids } = client.approve_restored().await?;
     match node_ids.len() {
         0 => output::line("no nodes are waiting for approval after a restore"),
         count => output::line(format!(
@@ -281,16 +280,12 @@ async fn approve_nodes(client: &Client, args: &ApproveArgs) -> Result<serde_json
     approve_node(client, node, &args.request()).await
 }
 
-pub(super) fn approval_path(node: &str) -> String {
-    format!("/waxseal/v1/nodes/{}/approve", segment(node))
-}
-
 pub(super) async fn approve_node(
     client: &Client,
     node: &str,
     body: &ApproveRequest,
 ) -> Result<serde_json::Value, Failure> {
-    let Approval { node_id, key, addr } = client.post(&approval_path(node), body).await?;
+    let Approval { node_id, key, addr } = client.approve_node(node, body).await?;
     if key.is_empty() {
         return output::line(format!(
             "approved {}; reconnecting takes a few seconds",
@@ -312,9 +307,7 @@ pub(super) async fn window(client: &Client, args: WindowArgs) -> Result<(), Fail
         let body = ReturnWindowRequest {
             secs: Some(span.as_secs()),
         };
-        client
-            .post_ignoring_response(&format!("{ROUTE}/window"), &body)
-            .await?;
+        client.set_return_window(&body).await?;
     }
     let returns = client.returns().await?;
     let result = json!({"window_secs": returns.window_secs});

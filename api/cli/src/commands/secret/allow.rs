@@ -1,8 +1,7 @@
 //! `waxseal secret allow` and `waxseal config allow`: which services may use an object.
 
-use serde_json::Value;
 use waxseal_api_types::stacks::{UsePolicy, UsePolicyRequest};
-use waxseal_client::{Client, segment};
+use waxseal_client::Client;
 
 use super::Kind;
 use crate::{
@@ -39,18 +38,18 @@ pub(crate) struct AllowArgs {
 }
 
 pub(super) async fn run(client: &Client, kind: Kind, args: AllowArgs) -> Result<(), Failure> {
-    let path = format!("/waxseal/v1{}/{}/policy", kind.route, segment(&args.name));
-    let raw: Value = if args.stacks.is_empty() && args.services.is_empty() && !args.reset {
-        client.get(&path).await?
+    let request = if args.stacks.is_empty() && args.services.is_empty() && !args.reset {
+        client.use_policy(kind.api, &args.name)
     } else {
-        let request = UsePolicyRequest {
+        let change = UsePolicyRequest {
             stacks: args.stacks,
             services: args.services,
             remove: args.remove,
             reset: args.reset,
         };
-        client.post(&path, &request).await?
+        client.change_use_policy(kind.api, &args.name, &change)
     };
+    let raw = request.raw().await?;
     if args.format == Format::Json {
         return output::json(&raw);
     }

@@ -81,9 +81,7 @@ pub(super) async fn run(client: &Client, args: ImportArgs) -> Result<(), Failure
         immediate: args.rollout.immediate,
     };
     // The request has its own dry run, which reports the outcomes.
-    let sender = client.without_dry_run();
-    let mut secrets: Vec<SecretOutcome> =
-        sender.post("/waxseal/v1/secrets/import", &request).await?;
+    let mut secrets = client.without_dry_run().import_secrets(&request).await?;
     let steps = async {
         let line = |it: &SecretOutcome| describe(&it.name, &it.outcome, it.version, args.dry_run);
         let printed = secrets.iter().map(line).try_for_each(output::line);

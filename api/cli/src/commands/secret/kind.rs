@@ -1,14 +1,14 @@
 //! The differences between secrets and configs.
 
+use waxseal_client::PayloadKind;
+
 /// The differences between secrets and configs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Kind {
     /// "secret" or "config".
     pub(crate) noun: &'static str,
-    pub(crate) route: &'static str,
-    /// The URL prefix for a list request that omits the data. Filters can be appended to it. Docker
-    /// and Waxseal 0.5 ignore the parameter.
-    pub(crate) list: &'static str,
+    /// Selects the routes.
+    pub(crate) api: PayloadKind,
     /// Maximum payload size, the same as in Docker Engine.
     pub(crate) max_bytes: usize,
 }
@@ -16,15 +16,13 @@ pub(crate) struct Kind {
 /// Secrets, whose data is readable only by the tasks of services that reference them.
 pub(crate) const SECRET: Kind = Kind {
     noun: "secret",
-    route: "/secrets",
-    list: "/secrets?",
+    api: PayloadKind::Secret,
     max_bytes: 511_999,
 };
 
 /// Configs, whose data is readable by API clients.
 pub(crate) const CONFIG: Kind = Kind {
     noun: "config",
-    route: "/configs",
-    list: "/configs?omitData=true&",
+    api: PayloadKind::Config,
     max_bytes: 1_023_999,
 };

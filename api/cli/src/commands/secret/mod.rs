@@ -317,9 +317,9 @@ async fn create_secret(client: &Client, args: CreateSecretArgs) -> Result<(), Fa
         driver: Some(Driver { name, options }),
         templating: templating.map(Driver::without_options),
     };
-    let created: Created = client.post("/secrets/create", &spec).await?;
+    let created: Created = client.post("/secrets/create", &spec).returning().await?;
     // The secret exists, so if this read fails, only a warning is missing.
-    let versions = versions::read(client, SECRET, &args.common.name).await;
+    let versions = client.versions(SECRET.api, &args.common.name).await;
     versions.iter().for_each(origin::mention_placeholder);
     created.print(args.common.format)
 }
@@ -349,9 +349,8 @@ pub(crate) async fn send(
         driver: None,
         templating: template_driver.map(Driver::without_options),
     };
-    Ok(client
-        .post(&format!("{}/create", kind.route), &spec)
-        .await?)
+    let path = format!("/{}/create", kind.api.plural());
+    Ok(client.post(&path, &spec).returning().await?)
 }
 
 async fn list(client: &Client, kind: Kind, args: ListArgs) -> Result<(), Failure> {
@@ -361,8 +360,10 @@ async fn list(client: &Client, kind: Kind, args: ListArgs) -> Result<(), Failure
     if let Some(time) = args.unused_for {
         return list_unused(client, kind, args.shown, time).await;
     }
-    let path = format!("{}{}", kind.list, filter_query(&args.filters)?);
-    let mut raw = output::by_name(client.get(&path).await?, "/Spec/Name");
+    let request = client
+        .payloads(kind.api)
+        .query(&filter_query(&args.filters)?);
+    let mut raw = output::by_name(request.raw().await?, "/Spec/Name");
     let details = Details::read(client, kind).await;
     details.attach(raw.as_array_mut().into_iter().flatten());
     let objects = args.shown.print_or_decode(raw, |objects: &Vec<Listed>| {
@@ -415,7 +416,7 @@ fn print_list(objects: Vec<Listed>, origins: &Origins) -> Result<(), Failure> {
 async fn inspect(client: &Client, kind: Kind, args: InspectArgs) -> Result<(), Failure> {
     let details = OnceCell::new();
     let read = async |name: &str| {
-        let mut object: Value = client.get_one(kind.route, name).await?;
+        let mut object = client.payload(kind.api, name).raw().await?;
         let details = details.get_or_init(|| Details::read(client, kind));
         details.await.attach([&mut object]);
         Ok::<_, Failure>(object)
@@ -429,12 +430,9 @@ async fn list_unused(
     shown: ListFormat,
     time: std::time::Duration,
 ) -> Result<(), Failure> {
-    let path = format!(
-        "/waxseal/v1{}/unused?seconds={}",
-        kind.route,
-        time.as_secs()
-    );
-    let raw = output::by_name(client.get(&path).await?, "/name");
+    let query = format!("seconds={}", time.as_secs());
+    let request = client.unused(kind.api).query(&query);
+    let raw = output::by_name(request.raw().await?, "/name");
     let objects = shown.print_or_decode(raw, |objects: &Vec<Unused>| {
         objects.iter().map(|object| object.id.clone()).collect()
     });

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use serde_json::{Value, json};
 use waxseal_api_types::{
     sources::{Origins, RetainedValue, SecretOrigin},
-    versions::{CurrentValue, StoredCertificate},
+    versions::{CurrentValue, StoredCertificate, Versions},
 };
 use waxseal_client::{Client, Error};
 use waxseal_cluster::{counted, shell_word};
@@ -31,15 +31,16 @@ pub(super) struct Details {
 impl Details {
     /// Reads the details for a command that also works without them.
     pub(super) async fn read(client: &Client, kind: Kind) -> Details {
-        let path = format!("/waxseal/v1{}/certificates", kind.route);
-        let certificates = or_warn(client.get(&path).await, "when certificates expire");
-        let path = format!("/waxseal/v1{}/usage", kind.route);
+        let certificates = or_warn(
+            client.stored_certificates(kind.api).await,
+            "when certificates expire",
+        );
         let values = or_warn(
-            client.get(&path).await,
+            client.current_values(kind.api).await,
             "when values changed or which services use them",
         );
         let mut origins = Origins::default();
-        if kind.route == SECRET.route {
+        if kind == SECRET {
             origins = or_warn(client.secret_origins().await, "where secrets come from");
         }
         Details {
@@ -106,13 +107,11 @@ pub(super) fn last_change(value: &CurrentValue, show: fn(&str) -> String) -> Str
     text
 }
 
-/// Warns if a secret has only a placeholder, given the response about its versions.
-pub(super) fn mention_placeholder(versions: &Value) {
-    let mut stored = versions["versions"].as_array().into_iter().flatten();
-    if stored
-        .any(|stored| stored["placeholder"] == true && stored["version"] == versions["version"])
-    {
-        let name = shell_word(shown(versions["name"].as_str().unwrap_or_default()));
+/// Warns if a secret has only a placeholder.
+pub(super) fn mention_placeholder(found: &Versions) {
+    let mut stored = found.versions.iter();
+    if stored.any(|stored| stored.placeholder && stored.version == found.version) {
+        let name = shell_word(shown(&found.name));
         output::note(format!(
             "warning: {name} has a self-signed placeholder until the CA issues its certificate; to \
              wait for that, run `waxseal secret refresh --wait {name}`"

@@ -20,7 +20,6 @@ use crate::{
     wait::Wait,
 };
 
-const ROUTE: &str = "/waxseal/v1/secrets/refresh";
 /// Number of secrets per request. It is below the API's limit so that even a slow store finishes a
 /// batch within the API's time limit.
 const BATCH_SECRETS: usize = 50;
@@ -95,7 +94,7 @@ async fn refresh(
             force: args.force,
             accept_older: args.accept_older,
         };
-        let mut outcomes: Vec<SecretOutcome> = client.post(ROUTE, &request).await?;
+        let mut outcomes = client.refresh_secrets(&request).await?;
         for outcome in outcomes.iter_mut().filter(|outcome| outcome.is_ordering) {
             *outcome = wait_for_order(client, outcome, args.force, args.wait.flags.timeout).await?;
         }
@@ -170,8 +169,8 @@ async fn wait_for_order(
         let left = timeout
             .unwrap_or(Duration::MAX)
             .saturating_sub(started.elapsed());
-        let response = tokio::time::timeout(left, client.post(ROUTE, &request)).await;
-        let outcomes: Vec<SecretOutcome> = response.unwrap_or(Ok(Vec::new()))?;
+        let response = tokio::time::timeout(left, client.refresh_secrets(&request)).await;
+        let outcomes = response.unwrap_or(Ok(Vec::new()))?;
         Ok(outcomes
             .into_iter()
             .find(|outcome| outcome.id == running.id && !outcome.is_ordering))

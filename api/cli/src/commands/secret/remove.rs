@@ -25,7 +25,7 @@ pub(super) async fn run(client: &Client, kind: Kind, args: &RemoveArgs) -> Resul
     // The arguments can be IDs, which can't be resolved after the removal.
     let before = retained(client, kind).await.unwrap_or_default();
     let outcome = Removal { action, dry_run }
-        .delete(client, kind.route, &args.names)
+        .each(&args.names, |name| client.remove_payload(kind.api, name))
         .await;
     let is = if dry_run { "would be" } else { "is" };
     let is_given = |name: &str| args.names.iter().any(|it| it.eq_ignore_ascii_case(name));
@@ -46,15 +46,12 @@ pub(super) async fn run(client: &Client, kind: Kind, args: &RemoveArgs) -> Resul
 /// Erases retained values and, without `--retained`, removes the secrets.
 pub(super) async fn purge(client: &Client, kind: Kind, args: &RemoveArgs) -> Result<(), Failure> {
     let retained_only = args.retained;
-    let purge = async |name: &str| {
-        let request = PurgeRequest {
+    let purge = |name: &str| {
+        client.purge(&PurgeRequest {
             name: name.to_owned(),
             retained_only,
             is_config: kind == CONFIG,
-        };
-        Ok(client
-            .post_ignoring_response("/waxseal/v1/secrets/purge", &request)
-            .await?)
+        })
     };
     let action = if retained_only {
         [

@@ -12,7 +12,6 @@ use zeroize::Zeroizing;
 
 use super::SECRET;
 use crate::{
-    commands::source::KEYS_ROUTE,
     dry_run,
     failure::{Exit, Failure},
     input,
@@ -145,7 +144,7 @@ pub(super) async fn keys(client: &Client, args: KeyArgs) -> Result<(), Failure> 
             remove_sealing_key: Some(key.trim().to_ascii_lowercase()),
             ..KeyChange::default()
         };
-        client.post_ignoring_response(KEYS_ROUTE, &change).await?;
+        client.change_secret_keys(&change).ignore().await?;
         if args.dry_run {
             let key = key.trim();
             let action =
@@ -158,17 +157,17 @@ pub(super) async fn keys(client: &Client, args: KeyArgs) -> Result<(), Failure> 
         );
         return Ok(());
     }
-    let keys: SecretKeys = if args.rotate {
+    let keys = if args.rotate {
         let change = KeyChange {
             rotate_sealing_key: true,
             ..KeyChange::default()
         };
         if args.dry_run {
-            client.post_ignoring_response(KEYS_ROUTE, &change).await?;
+            client.change_secret_keys(&change).ignore().await?;
             let action = "generate a new key, and keep the current one for existing files";
             return dry_run::would(args.format, [action]);
         }
-        client.post(KEYS_ROUTE, &change).await?
+        client.change_secret_keys(&change).await?
     } else {
         client.secret_keys().await?
     };

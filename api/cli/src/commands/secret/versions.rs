@@ -5,7 +5,7 @@ mod progress;
 pub(crate) mod restored;
 mod wait;
 
-use serde_json::{Value, json};
+use serde_json::json;
 use waxseal_api_types::{
     Base64,
     sources::{SecretOutcome, SyncOutcome},
@@ -14,7 +14,7 @@ use waxseal_api_types::{
         VersionsRequest,
     },
 };
-use waxseal_client::{Client, Coverage, Error, segment};
+use waxseal_client::{Client, Coverage, Error};
 use waxseal_cluster::counted;
 
 use super::kind::{Kind, SECRET};
@@ -178,7 +178,10 @@ pub(crate) async fn update(client: &Client, kind: Kind, args: UpdateArgs) -> Res
         ..args.rollout.request(updates)
     };
     // The request has its own dry run, which reports the outcomes.
-    let sent = send(&client.without_dry_run(), kind, &request).await;
+    let sent = client
+        .without_dry_run()
+        .change_versions(kind.api, &request)
+        .await;
     let current = sent.map_err(|error| suggest_create(error, kind, args.create))?;
     if args.dry_run {
         return args.wait.format.print(&current, || {
@@ -263,7 +266,8 @@ pub(crate) async fn rollback(
         ..VersionUpdate::default()
     });
     let rollout = RolloutArgs::default();
-    let current = send(client, kind, &rollout.request(updates.collect())).await?;
+    let request = rollout.request(updates.collect());
+    let current = client.change_versions(kind.api, &request).await?;
     args.wait
         .print_and_wait(client, kind, current, rollout)
         .await
@@ -275,16 +279,17 @@ pub(crate) async fn regenerate(client: &Client, args: RegenerateArgs) -> Result<
         generate: true,
         ..VersionUpdate::default()
     });
-    let current = send(client, SECRET, &args.rollout.request(updates.collect())).await?;
+    let request = args.rollout.request(updates.collect());
+    let current = client.change_versions(SECRET.api, &request).await?;
     args.wait
         .print_and_wait(client, SECRET, current, args.rollout)
         .await
 }
 
 pub(crate) async fn prune(client: &Client, kind: Kind, args: PruneArgs) -> Result<(), Failure> {
-    let mut before: Vec<Versions> = Vec::new();
+    let mut before = Vec::new();
     for name in &args.names {
-        before.push(decode_response(read(client, kind, name).await?)?);
+        before.push(client.versions(kind.api, name).await?);
     }
     let keep = args.keep.max(1) as usize;
     let updates = args.names.into_iter().map(|name| VersionUpdate {
@@ -293,9 +298,7 @@ pub(crate) async fn prune(client: &Client, kind: Kind, args: PruneArgs) -> Resul
         ..VersionUpdate::default()
     });
     let request = RolloutArgs::default().request(updates.collect());
-    client
-        .post_ignoring_response(&route(kind), &request)
-        .await?;
+    client.change_versions(kind.api, &request).ignore().await?;
     if args.dry_run {
         let mut actions = Vec::new();
         for found in &before {
@@ -309,8 +312,7 @@ pub(crate) async fn prune(client: &Client, kind: Kind, args: PruneArgs) -> Resul
     } in before
     {
         // Pruning has already succeeded, so if this read fails, only the details are missing.
-        let left = read(client, kind, &id).await;
-        let Ok(left) = left.and_then(decode_response::<Versions>) else {
+        let Ok(left) = client.versions(kind.api, &id).await else {
             output::note(format!("{}: pruned", shown(&name)));
             results.push(json!({"id": id, "name": name, "deleted": null}));
             continue;
@@ -370,7 +372,7 @@ async fn preview_prune(
     keep: usize,
 ) -> Result<String, Failure> {
     let name = &before.name;
-    let left: Versions = decode_response(read(client, kind, &before.id).await?)?;
+    let left = client.versions(kind.api, &before.id).await?;
     if client.coverage().await != Coverage::Complete {
         return Ok(format!(
             "delete unused versions of {name}, keeping at least {keep}"
@@ -393,25 +395,8 @@ fn numbers<'a>(versions: impl Iterator<Item = &'a StoredVersion>) -> String {
     numbers.join(", ")
 }
 
-async fn send(
-    client: &Client,
-    kind: Kind,
-    request: &VersionsRequest,
-) -> Result<Vec<CurrentVersion>, Error> {
-    client.post(&route(kind), request).await
-}
-
-fn route(kind: Kind) -> String {
-    format!("/waxseal/v1{}/versions", kind.route)
-}
-
-pub(crate) async fn read(client: &Client, kind: Kind, name: &str) -> Result<Value, Failure> {
-    let path = format!("/waxseal/v1{}/{}/versions", kind.route, segment(name));
-    Ok(client.get(&path).await?)
-}
-
 pub(crate) async fn history(client: &Client, kind: Kind, args: ShowArgs) -> Result<(), Failure> {
-    let mut raw = read(client, kind, &args.name).await?;
+    let mut raw = client.versions(kind.api, &args.name).raw().await?;
     let (current, mut list) = (raw["version"].take(), raw["versions"].take());
     for version in list.as_array_mut().into_iter().flatten() {
         version["current"] = (version["version"] == current).into();
@@ -446,8 +431,9 @@ pub(crate) async fn history(client: &Client, kind: Kind, args: ShowArgs) -> Resu
 }
 
 pub(crate) async fn tasks(client: &Client, kind: Kind, args: ShowArgs) -> Result<(), Failure> {
-    let mut raw = read(client, kind, &args.name).await?;
-    super::origin::mention_placeholder(&raw);
+    let mut raw = client.versions(kind.api, &args.name).raw().await?;
+    let found: Versions = decode_response(raw.clone())?;
+    super::origin::mention_placeholder(&found);
     let list = output::by_name(raw["tasks"].take(), "/name");
     let tasks = args.shown.print_or_decode(list, |list: &Vec<TaskVersion>| {
         list.iter().map(|version| version.id.clone()).collect()
@@ -458,7 +444,7 @@ pub(crate) async fn tasks(client: &Client, kind: Kind, args: ShowArgs) -> Result
     let mut table = Table::new(&["TASK", "NODE", "VERSION", "SINCE", "READ", "NOTE"]);
     let newer = tasks.iter().filter(|task| task.newer);
     let hosts: Vec<_> = newer.map(|task| task.node.clone()).collect();
-    let current = raw["version"].as_u64().unwrap_or(0);
+    let current = found.version;
     for task in tasks {
         let note = match (task.note(), task.progress(current)) {
             ("", Progress::UpToDate) => String::new(),
@@ -547,8 +533,7 @@ impl WaitArgs {
         let mut skipped = Vec::new();
         for object in current.iter().filter(|_| rollout.replace) {
             // The update has already succeeded, so if this read fails, only warnings are missing.
-            let found = read(client, kind, &object.id).await;
-            let found = found.and_then(decode_response::<Versions>);
+            let found = client.versions(kind.api, &object.id).await;
             skipped.extend(found.into_iter().flat_map(|versions| versions.skipped));
         }
         wait::report_warnings(&skipped);

@@ -84,5 +84,5 @@ async fn describe(
 ) -> Result<Description, Failure> {
     let path = format!("/distribution/{image}/json");
     let credentials = credentials.map(Credentials::header).transpose()?;
-    Ok(client.get_with(&path, credentials).await?)
+    Ok(client.get(&path).credentials(credentials).await?)
 }

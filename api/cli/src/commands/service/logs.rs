@@ -6,9 +6,9 @@ use std::{
 };
 
 use hyper::body::Incoming;
-use waxseal_client::{Client, next_body_chunk, segment};
+use waxseal_client::{Client, next_body_chunk};
 
-use super::{ROUTE, tasks::Names};
+use super::tasks::Names;
 use crate::{
     failure::Failure,
     output,
@@ -121,8 +121,9 @@ fn stream_failure(text: &[u8]) -> Failure {
 }
 
 pub(crate) async fn open(client: &Client, service: &str, query: &str) -> Result<Incoming, Failure> {
-    let path = format!("{ROUTE}/{}/logs?stdout=1&stderr=1{query}", segment(service));
-    Ok(client.stream(&path).await?)
+    let query = format!("stdout=1&stderr=1{query}");
+    let response = client.service_logs(service).query(&query).stream().await?;
+    Ok(response.into_body())
 }
 
 pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {

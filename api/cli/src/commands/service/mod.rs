@@ -28,7 +28,6 @@ use crate::{
 
 pub(crate) use create::create;
 
-const ROUTE: &str = "/services";
 /// The reserved image name for native tasks, which run directly on the node.
 pub(crate) const HOST_IMAGE: &str = "host";
 
@@ -82,7 +81,9 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<(), Failure
                 action: ["remove service", "removed service"],
                 dry_run: args.dry_run,
             };
-            removal.delete(client, ROUTE, &args.services).await
+            removal
+                .each(&args.services, |name| client.remove_service(name))
+                .await
         }
     }
 }

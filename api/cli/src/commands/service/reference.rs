@@ -1,7 +1,7 @@
 //! Service references to secrets and configs: `NAME` or `source=NAME,target=…`.
 
-use waxseal_api_types::docker::{ConfigReference, FileTarget, PayloadSummary, SecretReference};
-use waxseal_client::{Client, filters};
+use waxseal_api_types::docker::{ConfigReference, FileTarget, SecretReference};
+use waxseal_client::Client;
 use waxseal_cluster::shell_word;
 
 use crate::{commands::secret::Kind, failure::Failure};
@@ -110,9 +110,9 @@ pub(super) async fn resolve<T>(
         .iter()
         .map(|reference| reference.source.as_str())
         .collect();
-    let path = format!("{}{}", kind.list, filters(&[("name", &names)]));
+    let request = client.payloads(kind.api).filters(&[("name", &names)]);
     // The filter matches name prefixes, so look for an exact match.
-    let found: Vec<PayloadSummary> = client.get(&path).await?;
+    let found = request.await?;
     let mut resolved = Vec::new();
     for reference in &references {
         let Some(object) = found.iter().find(|it| it.spec.name == reference.source) else {
@@ -125,7 +125,7 @@ pub(super) async fn resolve<T>(
 
 /// The daemon's response to a lookup may suggest a similar name.
 async fn missing(client: &Client, kind: Kind, name: &str) -> Failure {
-    let hint = match client.get_one::<PayloadSummary>(kind.route, name).await {
+    let hint = match client.payload(kind.api, name).await {
         Err(waxseal_client::Error::Rejected {
             hint: Some(hint), ..
         }) => hint,

@@ -9,7 +9,7 @@ use waxseal_api_types::{
 use waxseal_client::Client;
 use waxseal_cluster::{exact_duration, shell_word};
 
-use super::{send_update, settings::whole_seconds};
+use super::settings::whole_seconds;
 use crate::{
     failure::Failure,
     input,
@@ -80,7 +80,7 @@ pub(crate) async fn stage_account_keys(client: &Client) -> Result<(), Failure> {
         .iter()
         .filter(|source| source.acme.is_some())
     {
-        send_update(client, &source.name, &request).await?;
+        client.update_source(&source.name, &request).await?;
     }
     Ok(())
 }

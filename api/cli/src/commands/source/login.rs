@@ -13,9 +13,6 @@ use crate::{
     output::{self, Format, shown},
 };
 
-/// The route for the login key and the sealing keys.
-pub(crate) const KEYS_ROUTE: &str = "/waxseal/v1/secrets/keys";
-
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 The command prints the key in PEM format. During a rotation, it prints the current key and then the
@@ -40,14 +37,14 @@ pub(crate) struct KeyArgs {
 }
 
 pub(super) async fn keys(client: &Client, args: KeyArgs) -> Result<(), Failure> {
-    let keys: SecretKeys = if args.rotate || args.activate {
+    let keys = if args.rotate || args.activate {
         let change = KeyChange {
             rotate_login_key: args.rotate,
             activate_login_key: args.activate,
             ..KeyChange::default()
         };
         if args.dry_run {
-            client.post_ignoring_response(KEYS_ROUTE, &change).await?;
+            client.change_secret_keys(&change).ignore().await?;
             let action = if args.activate {
                 "sign logins with the next key, and erase the current key"
             } else {
@@ -55,7 +52,7 @@ pub(super) async fn keys(client: &Client, args: KeyArgs) -> Result<(), Failure> 
             };
             return dry_run::would(args.format, [action]);
         }
-        client.post(KEYS_ROUTE, &change).await?
+        client.change_secret_keys(&change).await?
     } else {
         client.secret_keys().await?
     };

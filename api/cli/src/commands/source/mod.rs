@@ -9,7 +9,7 @@ use std::time::Duration;
 use clap::{ArgGroup, Subcommand, builder::NonEmptyStringValueParser};
 use serde_json::Value;
 use waxseal_api_types::sources::{RefreshStatus, Source, SourceGrant, SourceRequest};
-use waxseal_client::{Client, segment};
+use waxseal_client::Client;
 use waxseal_cluster::{exact_duration, shell_word};
 
 use self::settings::SettingFlags;
@@ -20,9 +20,7 @@ use crate::{
     output::{self, Format, ListFormat, Pairs, Table, ago, decode_response, shown},
 };
 
-pub(crate) use self::{acme::stage_account_keys, login::KEYS_ROUTE};
-
-const ROUTE: &str = "/waxseal/v1/sources";
+pub(crate) use self::acme::stage_account_keys;
 
 /// Manage sources, which supply secrets from Vault, an ACME CA, or another store
 #[derive(Debug, Subcommand)]
@@ -163,7 +161,7 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<(), Failure
         Command::Add(args) => add(client, *args).await,
         Command::Ls(args) => list(client, args).await,
         Command::Inspect(args) => {
-            let read = async |name: &str| client.get_one(ROUTE, name).await;
+            let read = async |name: &str| client.source(name).raw().await;
             inspect_each(&args.names, args.format, read, print).await
         }
         Command::Update(args) => update(client, *args).await,
@@ -187,7 +185,7 @@ async fn add(client: &Client, args: AddArgs) -> Result<(), Failure> {
         return Err(Failure::usage("only an ACME source has ACME settings")
             .hint("remove those flags, or use --acme"));
     }
-    let source: Source = client.post(ROUTE, &request).await?;
+    let source = client.add_source(&request).await?;
     let name = shown(&source.name);
     args.format.print(&source, || output::line(&name))?;
     login::explain_setup(client, &source).await;
@@ -242,7 +240,7 @@ async fn update(client: &Client, args: UpdateArgs) -> Result<(), Failure> {
     if args.new_account {
         request.acme.get_or_insert_default().new_account = true;
     }
-    let source = send_update(client, &args.name, &request).await?;
+    let source = client.update_source(&args.name, &request).await?;
     let name = shown(&source.name);
     args.format.print(&source, || output::line(&name))?;
     if request.jwt_role.is_some() || request.auth_mount.is_some() {
@@ -273,20 +271,13 @@ async fn remove(client: &Client, args: RemoveArgs) -> Result<(), Failure> {
         action: ["remove source", "removed source"],
         dry_run: args.dry_run,
     };
-    removal.delete(client, ROUTE, &args.names).await
-}
-
-async fn send_update(
-    client: &Client,
-    name: &str,
-    request: &SourceRequest,
-) -> Result<Source, Failure> {
-    let path = format!("{ROUTE}/{}/update", segment(name));
-    Ok(client.post(&path, request).await?)
+    removal
+        .each(&args.names, |name| client.remove_source(name))
+        .await
 }
 
 async fn allow(client: &Client, mut args: AllowArgs) -> Result<(), Failure> {
-    let source: Source = if let Some(stack) = args.stack {
+    let source = if let Some(stack) = args.stack {
         if args.prefixes.is_empty() && args.domains.is_empty() {
             // The API removes all of the stack's grants for an empty prefix.
             args.prefixes.push(String::new());
@@ -310,9 +301,9 @@ async fn allow(client: &Client, mut args: AllowArgs) -> Result<(), Failure> {
         } else {
             request.grants_add = grants.collect();
         }
-        send_update(client, &args.name, &request).await?
+        client.update_source(&args.name, &request).await?
     } else {
-        client.get_one(ROUTE, &args.name).await?
+        client.source(&args.name).await?
     };
     if args.format == Format::Json {
         return output::json(&source.grants);

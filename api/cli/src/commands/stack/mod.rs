@@ -3,11 +3,8 @@
 mod grants;
 
 use clap::Subcommand;
-use serde_json::Value;
-use waxseal_api_types::stacks::{
-    ConfineRequest, ConfineResult, ConfinedStack, Grants, ReleasePreview, Violation,
-};
-use waxseal_client::{Client, segment};
+use waxseal_api_types::stacks::{ConfineRequest, ConfineResult, ConfinedStack, Grants, Violation};
+use waxseal_client::Client;
 use waxseal_cluster::counted;
 
 use self::grants::GrantFlags;
@@ -16,8 +13,6 @@ use crate::{
     failure::Failure,
     output::{self, Format, ListFormat, Pairs, Table, ago, decode_response, shown},
 };
-
-const ROUTE: &str = "/waxseal/v1/stacks";
 
 /// Confine stacks, so that their services can't reach the host or other stacks
 #[derive(Debug, Subcommand)]
@@ -86,7 +81,7 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<(), Failure
         Command::Confine(args) => confine(client, *args).await,
         Command::Ls(args) => list(client, args).await,
         Command::Inspect(args) => {
-            let read = async |name: &str| client.get_one(ROUTE, name).await;
+            let read = async |name: &str| client.stack(name).raw().await;
             inspect_each(&args.names, args.format, read, |raw| {
                 let stack: ConfinedStack = decode_response(raw)?;
                 let mut pairs = grant_pairs(stack.name, &stack.grants);
@@ -108,9 +103,8 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<(), Failure
 }
 
 async fn release(client: &Client, name: &str, dry_run: bool) -> Result<(), Failure> {
-    let path = format!("{ROUTE}/{}/release", segment(name));
-    let preview: ReleasePreview = client.get(&path).await?;
-    client.delete(&format!("{ROUTE}/{}", segment(name))).await?;
+    let preview = client.release_preview(name).await?;
+    client.release_stack(name).await?;
     if dry_run {
         let mut lines = preview.consequences.into_iter();
         output::note(shown(&format!("would release stack {name}")));
@@ -140,12 +134,12 @@ async fn confine(client: &Client, args: ConfineArgs) -> Result<(), Failure> {
         request.add = grants;
     }
     // Start with a dry run, because its report is easier to read than an error message.
-    let path = format!("{ROUTE}/{}", segment(&args.name));
-    let mut raw: Value = client.without_dry_run().post(&path, &request).await?;
+    let sender = client.without_dry_run();
+    let mut raw = sender.confine_stack(&args.name, &request).raw().await?;
     let mut result: ConfineResult = decode_response(raw.clone())?;
     if !args.dry_run && result.violations.is_empty() {
         request.dry_run = false;
-        raw = client.post(&path, &request).await?;
+        raw = client.confine_stack(&args.name, &request).raw().await?;
         result = decode_response(raw.clone())?;
     }
     match args.format {

@@ -116,11 +116,8 @@ pub(super) async fn read_unlock_key(client: &Client) -> Result<UnlockKeyResponse
 /// has neither the route nor the finding.
 pub(super) async fn record_delivery(client: &Client, key: &str) {
     let unlock_key = Concealed(key.to_owned().into());
-    let (path, body) = (
-        "/waxseal/v1/unlock-key/delivered",
-        DeliveredKey { unlock_key },
-    );
-    let _ = timeout(RECORD_TIMEOUT, client.post_ignoring_response(path, &body)).await;
+    let body = DeliveredKey { unlock_key };
+    let _ = timeout(RECORD_TIMEOUT, client.record_key_delivery(&body)).await;
 }
 
 async fn print_after_failure(client: &Client, result: &mut Value) -> Result<(), Failure> {

@@ -69,13 +69,13 @@ pub(crate) struct Init {
 
 /// Creates a cluster and returns this node's ID.
 pub(crate) async fn create(client: &Client, init: &Init) -> Result<String, Failure> {
-    Ok(client.post(ROUTE, init).await?)
+    Ok(client.post(ROUTE, init).returning().await?)
 }
 
 pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
     let init = request(&args)?;
     if args.dry_run {
-        let tried = client.post_ignoring_response(ROUTE, &init).await;
+        let tried = client.post(ROUTE, &init).await;
         tried.map_err(|error| suggest_address(error.into()))?;
         return dry_run::would(args.format, preview(client, &args).await?);
     }

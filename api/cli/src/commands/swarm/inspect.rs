@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use serde_json::Value;
-use waxseal_api_types::{docker::SwarmSummary, managers::NativeTasks, versions::SecretRollout};
+use waxseal_api_types::docker::SwarmSummary;
 use waxseal_client::Client;
 use waxseal_cluster::exact_duration;
 
@@ -24,15 +24,12 @@ pub(crate) struct Args {
 pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
     let mut raw: Value = super::read(client).await?;
     // Docker doesn't have these settings.
-    let rollout = client
-        .get::<SecretRollout>(super::update::ROLLOUT_ROUTE)
-        .await;
+    let rollout = client.default_rollout().await;
     let rollout = rollout.ok().map(|rollout| match rollout.safe {
         Some(true) => "safe",
         _ => "immediate",
     });
-    let native = client.get::<NativeTasks>(super::update::NATIVE_TASKS_ROUTE);
-    let native = native.await.ok().map(|tasks| tasks.limit);
+    let native = client.native_tasks().await.ok().map(|tasks| tasks.limit);
     if args.format == Format::Json {
         if let Some(limit) = &native {
             raw["NativeTasks"] = limit.as_str().into();

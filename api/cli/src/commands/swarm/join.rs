@@ -46,7 +46,7 @@ pub(crate) struct Join<'a> {
 
 /// Joins a cluster. Returns once the node has its certificate.
 pub(crate) async fn enter(client: &Client, join: &Join<'_>) -> Result<(), Failure> {
-    Ok(client.post_ignoring_response("/swarm/join", join).await?)
+    Ok(client.post("/swarm/join", join).await?)
 }
 
 pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {

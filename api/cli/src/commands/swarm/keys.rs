@@ -224,10 +224,7 @@ async fn check_saved(client: &Client) -> Result<(), Failure> {
 /// Warns about invalid key shares and managers that don't have the current unlock key. The cluster
 /// update has already succeeded, so failing to fetch the warnings is not an error.
 pub(crate) async fn warn_about_unlock(client: &Client) {
-    match client
-        .get::<Vec<String>>("/waxseal/v1/unlock-key/warnings")
-        .await
-    {
+    match client.unlock_warnings().await {
         Ok(warnings) => {
             for warning in warnings {
                 output::note(format!("warning: {}", shown(&warning)));

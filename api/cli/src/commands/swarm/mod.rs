@@ -99,11 +99,11 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<(), Failure
         Command::Inspect(args) => inspect::run(client, args).await,
         Command::RotateKeys(args) => rotate_keys::run(client, args).await,
         Command::DismissExposure => {
-            client.post_empty("/waxseal/v1/keys/dismiss").await?;
+            client.dismiss_exposure().await?;
             output::line("dismissed the warning about a former manager's keys")
         }
         Command::DismissRecovery => {
-            client.post_empty("/waxseal/v1/recovery/dismiss").await?;
+            client.dismiss_recovery().await?;
             output::line("dismissed the warning about credentials")
         }
     }
@@ -137,10 +137,10 @@ async fn others_lack_quorum(client: &Client) -> Result<bool, Failure> {
 pub(crate) async fn leave(client: &Client, mode: LeaveMode) -> Result<(), Failure> {
     let query = match mode {
         LeaveMode::Plain => "",
-        LeaveMode::Forced => "?force=1",
-        LeaveMode::DiscardUnsaved => "?force=1&discardUnsaved=1",
+        LeaveMode::Forced => "force=1",
+        LeaveMode::DiscardUnsaved => "force=1&discardUnsaved=1",
     };
-    Ok(client.post_empty(&format!("/swarm/leave{query}")).await?)
+    Ok(client.leave_swarm().query(query).await?)
 }
 
 /// Reads the cluster object, and fails if the client's role gets only nulls.
@@ -177,5 +177,5 @@ async fn replace(client: &Client, swarm: &SwarmSummary, rotate: Rotate) -> Resul
         rotate == Rotate::ManagerToken,
         rotate == Rotate::UnlockKey,
     );
-    Ok(client.post_ignoring_response(&path, &swarm.spec).await?)
+    Ok(client.post(&path, &swarm.spec).await?)
 }

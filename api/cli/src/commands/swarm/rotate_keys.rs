@@ -22,10 +22,7 @@ use waxseal_cluster::trust::keys::{CREDENTIALS, Credential, Method};
 
 use super::{Rotate, delivery, keys, replace};
 use crate::{
-    commands::{
-        ca, identity, join_token, lost_tokens, network,
-        source::{KEYS_ROUTE, stage_account_keys},
-    },
+    commands::{ca, identity, join_token, lost_tokens, network, source::stage_account_keys},
     dry_run,
     failure::Failure,
     input::confirm,
@@ -76,7 +73,9 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
     let compromised = before.compromised;
     if args.dry_run {
         let tokens = lost_tokens::preview_new_root(client).await?;
-        retire(client, compromised).await?;
+        client
+            .retire_keys(&ClusterKeysRequest { compromised })
+            .await?;
         // The other steps start only after the nodes have renewed, so they can't be tried yet.
         let keys = client.cluster_keys().await?.keys;
         if keys
@@ -92,7 +91,9 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
         output::note(format!("will {}", shown(&action)));
     }
     confirm("Continue?", args.yes || !io::stdin().is_terminal())?;
-    retire(client, compromised).await?;
+    client
+        .retire_keys(&ClusterKeysRequest { compromised })
+        .await?;
     let outcome = delivery::report(client, args.format, async |result: &mut Value| {
         result["finished"] = json!(false);
         // New certificates can trigger an election, so retry requests that fail temporarily.
@@ -117,11 +118,6 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
         },
         None => failure.hint(resume),
     })
-}
-
-async fn retire(client: &Client, compromised: bool) -> Result<(), Failure> {
-    let body = ClusterKeysRequest { compromised };
-    Ok((client.post_ignoring_response("/waxseal/v1/keys/retire", &body)).await?)
 }
 
 /// Returns what the rotation will do, and who is affected.
@@ -235,7 +231,7 @@ async fn step(
     compromised: bool,
     result: &mut Value,
 ) -> Result<(), Failure> {
-    let change = async |change: KeyChange| client.post_ignoring_response(KEYS_ROUTE, &change).await;
+    let change = |change: KeyChange| client.change_secret_keys(&change).ignore();
     match (method, *state == Due) {
         (Method::NodeCa, is_due) => ca::replace_root(client, is_due, compromised).await?,
         (Method::ServiceRoot, _) => {
@@ -260,13 +256,7 @@ async fn step(
                 replace(client, &client.swarm().await?, token).await?;
             }
         }
-        (Method::TokenKey, true) => {
-            let (path, body) = (
-                "/waxseal/v1/identity/rotate-jwt",
-                JwtRotateRequest::default(),
-            );
-            client.post_ignoring_response(path, &body).await?;
-        }
+        (Method::TokenKey, true) => client.rotate_jwt_key(&JwtRotateRequest::default()).await?,
         (Method::SealingKey, true) => {
             change(KeyChange {
                 rotate_sealing_key: true,
@@ -282,8 +272,8 @@ async fn step(
             .await?;
         }
         (Method::AcmeKeys, true) => stage_account_keys(client).await?,
-        (Method::AuditKeys, true) => client.post_empty("/waxseal/v1/audit/rotate").await?,
-        (Method::UserCa, true) => client.post_empty("/waxseal/v1/users/ca/rotate").await?,
+        (Method::AuditKeys, true) => client.rotate_audit_keys().await?,
+        (Method::UserCa, true) => client.rotate_user_ca().await?,
         (Method::Automatic | Method::Operator, _) | (_, false) => {}
     }
     Ok(())

@@ -46,9 +46,6 @@ enum Rollout {
     Safe,
 }
 
-pub(super) const ROLLOUT_ROUTE: &str = "/waxseal/v1/secret-rollout";
-pub(super) const NATIVE_TASKS_ROUTE: &str = "/waxseal/v1/native-tasks";
-
 pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
     let mut swarm = super::read(client).await?;
     let was_locked = is_auto_locked(&swarm);
@@ -94,16 +91,13 @@ async fn send(
     result: &mut Value,
 ) -> Result<(), Failure> {
     if let Some(limit) = args.native_tasks.clone() {
-        let body = NativeTasks { limit };
-        client
-            .post_ignoring_response(NATIVE_TASKS_ROUTE, &body)
-            .await?;
+        client.set_native_tasks(&NativeTasks { limit }).await?;
     }
     if let Some(rollout) = args.secret_rollout {
         let body = SecretRollout {
             safe: Some(rollout == Rollout::Safe),
         };
-        client.post_ignoring_response(ROLLOUT_ROUTE, &body).await?;
+        client.set_default_rollout(&body).await?;
     }
     let was_locked = is_auto_locked(swarm);
     if let Some(autolock) = args.autolock {
@@ -152,7 +146,7 @@ async fn report(
 }
 
 async fn dismiss_lost_autolock(client: &Client) -> Result<(), Error> {
-    match client.post_empty("/waxseal/v1/autolock/dismiss").await {
+    match client.dismiss_lost_autolock().await {
         // Docker doesn't have this warning.
         Err(Error::PlainEngine(_)) => Ok(()),
         outcome => outcome,

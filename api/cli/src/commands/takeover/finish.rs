@@ -4,11 +4,10 @@
 use serde_json::{Value, json};
 use waxseal_api_types::{
     status::LocalRole,
-    takeover::{FinishRequest, Finished, Phase, TakeoverStatus},
+    takeover::{FinishRequest, Phase, TakeoverStatus},
 };
 use waxseal_client::Client;
 
-use super::ROUTE;
 use crate::{
     commands::{
         ca, lost_tokens,
@@ -80,7 +79,7 @@ pub(super) async fn run(client: &Client, args: &Args) -> Result<(), Failure> {
         return Ok(());
     }
     let body = FinishRequest { wipe: args.wipe };
-    (client.post_ignoring_response(&format!("{ROUTE}/finish"), &body)).await?;
+    client.finish_takeover(&body).ignore().await?;
     if let Some(warning) = last_copy_warning(args, &status, is_manager) {
         output::note(warning);
     }
@@ -121,7 +120,7 @@ async fn finish(
     last_copy_warning(args, status, is_manager).map_or(Ok(()), output::line)?;
     confirm("Continue?", args.yes)?;
     let body = FinishRequest { wipe: args.wipe };
-    let finished: Finished = client.post(&format!("{ROUTE}/finish"), &body).await?;
+    let finished = client.finish_takeover(&body).await?;
     if args.wipe && finished.wiped.is_empty() {
         output::line("This host has nothing to delete.")?;
     }

@@ -40,7 +40,7 @@ use waxseal_takeover::{
 };
 use zeroize::Zeroizing;
 
-use super::{ROUTE, plan};
+use super::plan;
 use crate::{
     commands::backup::streamed_body,
     commands::status::warn_about_recovery,
@@ -144,7 +144,7 @@ async fn check_host(
     // No state is sent, so any key works.
     options.file_key = Concealed(hex::encode([0; 16]).into());
     let line = format!("{}\n", json!(options));
-    let tried = client.post_text(&format!("{ROUTE}/import"), line).await;
+    let tried = client.import_swarm().text(line).ignore().await;
     match tried.map_err(Failure::from) {
         // Only warn, because the archive may come from a manager that is still running and using
         // these addresses.
@@ -309,7 +309,7 @@ async fn send(
         write_backup(&mut sealing, &head, &state)?;
         sealing.finish().map(drop)
     });
-    Ok(client.post_stream(&format!("{ROUTE}/import"), body).await?)
+    Ok(client.import_swarm().upload(body).await?)
 }
 
 fn print_summary(restored: &Restored, autolock: bool) -> Result<(), Failure> {

@@ -10,8 +10,7 @@ mod recover;
 mod watch;
 
 use clap::Subcommand;
-use serde_json::Value;
-use waxseal_api_types::takeover::{CancelRequest, Phase, RunRequest, TakeoverPlan, TakeoverStatus};
+use waxseal_api_types::takeover::{CancelRequest, Phase, RunRequest, TakeoverStatus};
 use waxseal_client::Client;
 
 use self::watch::{BACK, RUN};
@@ -22,7 +21,6 @@ use crate::{
     wait::WaitFlags,
 };
 
-const ROUTE: &str = "/waxseal/v1/takeover";
 const DETACHED: &str = "The move has started. Run `waxseal takeover status` to see its progress.";
 
 /// Move a running Docker Swarm to Waxseal, or give it back
@@ -121,7 +119,7 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<(), Failure
 }
 
 async fn check(client: &Client, format: Format) -> Result<(), Failure> {
-    let raw: Value = client.get(&format!("{ROUTE}/check")).await?;
+    let raw = client.check_takeover().raw().await?;
     if format == Format::Json {
         output::json(&raw)?;
         return plan::ensure_unblocked(&decode_response(raw)?);
@@ -135,7 +133,7 @@ async fn check(client: &Client, format: Format) -> Result<(), Failure> {
 async fn take_over(client: &Client, args: &RunArgs) -> Result<(), Failure> {
     let status = client.takeover_status().await?;
     if !RUN.has_started(&status) {
-        let plan: TakeoverPlan = client.get(&format!("{ROUTE}/check")).await?;
+        let plan = client.check_takeover().await?;
         plan::review(&plan)?;
         if plan.autolock {
             output::line(
@@ -145,8 +143,7 @@ async fn take_over(client: &Client, args: &RunArgs) -> Result<(), Failure> {
             )?;
         }
         confirm("Take over this swarm?", args.yes)?;
-        let (path, body) = (format!("{ROUTE}/run"), RunRequest::default());
-        client.post_ignoring_response(&path, &body).await?;
+        client.take_over(&RunRequest::default()).await?;
     }
     if args.wait.detach {
         return output::line(DETACHED);
@@ -166,9 +163,8 @@ async fn take_over(client: &Client, args: &RunArgs) -> Result<(), Failure> {
 
 async fn give_back(client: &Client, args: &BackArgs) -> Result<(), Failure> {
     let status = client.takeover_status().await?;
-    let path = format!("{ROUTE}/back");
     if args.dry_run || !BACK.has_started(&status) {
-        let plan: TakeoverPlan = client.get(&path).await?;
+        let plan = client.check_way_back().await?;
         if args.format == Format::Json {
             output::json(&plan)?;
             plan::ensure_unblocked(&plan)?;
@@ -178,7 +174,7 @@ async fn give_back(client: &Client, args: &BackArgs) -> Result<(), Failure> {
         }
         confirm("Give this swarm back to Docker?", args.yes || args.dry_run)?;
         if !BACK.has_started(&status) {
-            client.post_empty(&path).await?;
+            client.give_back().await?;
         }
         if args.dry_run {
             return Ok(());
@@ -200,11 +196,8 @@ async fn give_back(client: &Client, args: &BackArgs) -> Result<(), Failure> {
 }
 
 async fn cancel(client: &Client, args: &CancelArgs) -> Result<(), Failure> {
-    let (path, body) = (
-        format!("{ROUTE}/cancel"),
-        CancelRequest { force: args.force },
-    );
-    client.post_ignoring_response(&path, &body).await?;
+    let body = CancelRequest { force: args.force };
+    client.cancel_takeover(&body).await?;
     output::line("the move was canceled")?;
     let status = client.takeover_status().await.unwrap_or_default();
     if !args.force || status.phase != Phase::None {

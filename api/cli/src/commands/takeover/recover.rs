@@ -1,10 +1,10 @@
 //! `waxseal takeover recover`: continues a move without managers whose hosts are lost.
 
-use waxseal_api_types::takeover::{Phase, RecoverRequest, TakeoverPlan};
+use waxseal_api_types::takeover::{Phase, RecoverRequest};
 use waxseal_client::{Client, segment};
 
 use super::{
-    DETACHED, ROUTE,
+    DETACHED,
     watch::{BACK, RUN},
 };
 use crate::{
@@ -61,7 +61,7 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
     if args.dry_run {
         let names = args.lost.iter().map(|it| format!("lost={}", segment(it)));
         let query = names.collect::<Vec<_>>().join("&");
-        let plan: TakeoverPlan = client.get(&format!("{ROUTE}/recover?{query}")).await?;
+        let plan = client.check_takeover_recovery().query(&query).await?;
         output::note(WARNING);
         let cancel = "cancel the way back, unless a Docker manager has survived".to_owned();
         let cancel = BACK.covers(&before.phase).then_some(cancel);
@@ -70,11 +70,8 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
     output::line(WARNING)?;
     confirm("Continue without these managers?", args.yes)?;
     output::line("\nLooking for the most recent state. This can take a minute.")?;
-    let (path, body) = (
-        format!("{ROUTE}/recover"),
-        RecoverRequest { lost: args.lost },
-    );
-    client.post_ignoring_response(&path, &body).await?;
+    let body = RecoverRequest { lost: args.lost };
+    client.recover_takeover(&body).await?;
     output::line("The lost managers were removed.\n")?;
     if args.wait.detach {
         return output::line(DETACHED);

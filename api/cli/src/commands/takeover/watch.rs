@@ -16,7 +16,6 @@ use waxseal_autolock::unlock::saved_text::EntryKind;
 use waxseal_client::Client;
 use zeroize::Zeroizing;
 
-use super::ROUTE;
 use crate::{
     failure::{Exit, Failure},
     input::KeyFile,
@@ -284,9 +283,7 @@ async fn send_key(client: &Client, keys: &mut Vec<Zeroizing<String>>) -> Result<
         let body = RunRequest {
             unlock_key: Some(Concealed(key.clone())),
         };
-        let sent = client
-            .post_ignoring_response(&format!("{ROUTE}/run"), &body)
-            .await;
+        let sent = client.take_over(&body).await;
         match sent.map_err(Failure::from) {
             Err(failure) if failure.exit != Exit::Unreachable => {
                 // A rejected key must end the wait, whatever the status code is.

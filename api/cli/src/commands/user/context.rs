@@ -11,11 +11,10 @@ use clap::{Arg, ArgAction};
 use serde_json::json;
 use waxseal_api_types::users::{NewUserCertificate, UserCertificateRequest};
 use waxseal_ca::{Csr, NodeKey, x509::csr::MAX_CSR_PEM_BYTES};
-use waxseal_client::{Client, Socket, TcpAddress, segment};
+use waxseal_client::{Client, Socket, TcpAddress};
 use waxseal_cluster::shell_word;
 use zeroize::Zeroizing;
 
-use super::ROUTE;
 use crate::{
     commands::backup::NewFile,
     context::DESCRIPTION_PREFIX,
@@ -83,8 +82,7 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
         port,
         ttl_secs: args.ttl.as_secs().try_into().unwrap_or(i64::MAX),
     };
-    let route = format!("{ROUTE}/{}/certificates", segment(&args.user));
-    let issued: NewUserCertificate = client.post(&route, &body).await?;
+    let issued = client.issue_user_certificate(&args.user, &body).await?;
     let archive = archive(&issued, key.as_ref().map(|key| key.as_str()))
         .map_err(|error| Failure::refused(format!("cannot create the archive: {error}")))?;
     match file.zip(path.as_deref()) {

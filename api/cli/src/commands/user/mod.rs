@@ -8,7 +8,7 @@ use serde_json::Value;
 use waxseal_api_types::users::{
     Role, User, UserCertificate, UserRequest, UserRevokeRequest, UserUpdateRequest,
 };
-use waxseal_client::{Client, segment};
+use waxseal_client::Client;
 use waxseal_cluster::{counted, shell_word};
 
 use self::former_admin::Administrators;
@@ -20,7 +20,6 @@ use crate::{
     output::{self, Format, ListFormat, Pairs, Table, ago, decode_response, shown, until},
 };
 
-const ROUTE: &str = "/waxseal/v1/users";
 const ROLES: [&str; 5] = ["admin", "deployer", "viewer", "discovery", "auditor"];
 
 /// Manage users, their roles, and their Docker contexts
@@ -144,7 +143,7 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<(), Failure
         Command::Add(args) => add(client, args).await,
         Command::Ls(args) => list(client, args).await,
         Command::Inspect(args) => {
-            let read = async |name: &str| client.get_one(ROUTE, name).await;
+            let read = async |name: &str| client.user(name).raw().await;
             inspect_each(&args.users, args.format, read, print_user).await
         }
         Command::Update(args) => update(client, args).await,
@@ -154,7 +153,9 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<(), Failure
                 dry_run: args.dry_run,
             };
             let administrators = Administrators::read(client).await;
-            let outcome = removal.delete(client, ROUTE, &args.users).await;
+            let outcome = removal
+                .each(&args.users, |name| client.remove_user(name))
+                .await;
             outcome.and(administrators.report_losses(client).await)
         }
         Command::Context(args) => context::run(client, args).await,
@@ -169,7 +170,7 @@ async fn add(client: &Client, args: AddArgs) -> Result<(), Failure> {
         role: args.role,
         stacks: args.stacks,
     };
-    print_change(client.post(ROUTE, &body).await?, args.format)
+    print_change(client.add_user(&body).raw().await?, args.format)
 }
 
 async fn update(client: &Client, args: UpdateArgs) -> Result<(), Failure> {
@@ -178,9 +179,9 @@ async fn update(client: &Client, args: UpdateArgs) -> Result<(), Failure> {
         add_stacks: args.stack_add,
         remove_stacks: args.stack_rm,
     };
-    let path = format!("{ROUTE}/{}/update", segment(&args.user));
     let administrators = Administrators::read(client).await;
-    print_change(client.post(&path, &body).await?, args.format)?;
+    let user = client.update_user(&args.user, &body).raw().await?;
+    print_change(user, args.format)?;
     administrators.report_losses(client).await
 }
 
@@ -262,12 +263,11 @@ fn certificate_text(certificate: &UserCertificate) -> String {
 }
 
 async fn revoke(client: &Client, args: RevokeArgs) -> Result<(), Failure> {
-    let path = format!("{ROUTE}/{}/revoke", segment(&args.user));
     let body = UserRevokeRequest {
         serial: args.serial,
     };
     let administrators = Administrators::read(client).await;
-    client.post_ignoring_response(&path, &body).await?;
+    client.revoke_user(&args.user, &body).await?;
     let verb = if args.dry_run {
         "would revoke"
     } else {
@@ -281,10 +281,9 @@ async fn revoke(client: &Client, args: RevokeArgs) -> Result<(), Failure> {
 }
 
 async fn rotate_ca(client: &Client, args: &RotateArgs) -> Result<(), Failure> {
-    let path = format!("{ROUTE}/ca/rotate");
     if args.dry_run {
         let users = client.users().await;
-        client.post_empty(&path).await?;
+        client.rotate_user_ca().await?;
         let users = users?;
         let certificates = users.iter().flat_map(|user| &user.certificates);
         let valid = counted(
@@ -298,7 +297,7 @@ async fn rotate_ca(client: &Client, args: &RotateArgs) -> Result<(), Failure> {
         "Every user's context will stop working. Replace the CA?",
         args.yes,
     )?;
-    client.post_empty(&path).await?;
+    client.rotate_user_ca().await?;
     output::line(
         "replaced the CA for users, so all contexts are invalid; create new ones with `waxseal \
          user context` on a manager",

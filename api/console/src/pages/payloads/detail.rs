@@ -24,10 +24,9 @@ use crate::{
 };
 
 pub(in crate::pages) async fn page(cx: &Context<'_>, kind: Kind) -> Result<Page, Error> {
-    let (api, name) = (cx.api, cx.param("id"));
-    let object = kind.choose(api.secret(name), api.config(name)).await?;
+    let object = cx.api.payload(kind, cx.param("id")).await?;
     let id = object.id.as_str();
-    let versions = kind.choose(api.secret_versions(id), api.config_versions(id));
+    let versions = cx.api.versions(kind, id);
     let (mut versions, details) = tokio::try_join!(versions, Details::read(cx, kind))?;
     let (origin, findings) = (details.origins.get(id), details.findings(cx, id));
     let (current, rollout) = (versions.version, versions.rollout());

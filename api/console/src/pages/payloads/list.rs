@@ -25,9 +25,9 @@ use crate::{
 };
 
 pub(in crate::pages) async fn page(cx: &Context<'_>, kind: Kind) -> Result<Page, Error> {
-    let rollouts = kind.choose(cx.api.secret_rollouts(), cx.api.config_rollouts());
+    let rollouts = cx.api.rollouts(kind);
     let (mut objects, details, rollouts) = tokio::try_join!(
-        kind.objects(cx.api),
+        cx.api.payloads(kind),
         Details::read(cx, kind),
         // Waxseal 0.5 doesn't report the rollouts of configs.
         cx.read_if_supported(STACK_READERS, async { rollouts.await.map(Some) }),

@@ -14,7 +14,8 @@ use waxseal_api_types::{
     sources::{Origins, RetainedValue, SecretOrigin},
     versions::{CurrentValue, Progress, Rollout, StoredCertificate, Unused},
 };
-use waxseal_client::{Client, Error, Request};
+use waxseal_client::Error;
+pub(super) use waxseal_client::PayloadKind as Kind;
 use waxseal_text::shell_word;
 
 use super::{STACK_READERS, attention::badge};
@@ -29,38 +30,6 @@ const ANY_AGE: &str = "seconds=0";
 /// The driver name of a secret whose value the cluster generates.
 const GENERATED: &str = "generate";
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Kind {
-    Secret,
-    Config,
-}
-
-impl Kind {
-    /// Returns the word in commands and findings, which is also the path of an object's page.
-    pub(super) fn noun(self) -> &'static str {
-        self.choose("secret", "config")
-    }
-
-    fn plural(self) -> &'static str {
-        self.choose("secrets", "configs")
-    }
-
-    pub(super) fn objects(self, api: &Client) -> Request<'_, Vec<Payload>> {
-        self.choose(api.secrets(), api.configs())
-    }
-
-    pub(super) fn certificates(self, api: &Client) -> Request<'_, Vec<StoredCertificate>> {
-        self.choose(api.secret_certificates(), api.config_certificates())
-    }
-
-    fn choose<T>(self, secret: T, config: T) -> T {
-        match self {
-            Kind::Secret => secret,
-            Kind::Config => config,
-        }
-    }
-}
-
 /// What Docker's API doesn't say about the objects of one kind. The maps are by ID.
 struct Details {
     certificates: HashMap<String, StoredCertificate>,
@@ -72,8 +41,6 @@ struct Details {
 
 impl Details {
     async fn read(cx: &Context<'_>, kind: Kind) -> Result<Details, Error> {
-        let unused = kind.choose(cx.api.unused_secrets(), cx.api.unused_configs());
-        let values = kind.choose(cx.api.secret_values(), cx.api.config_values());
         let (
             certificates,
             Origins {
@@ -83,10 +50,10 @@ impl Details {
             unused,
             values,
         ) = tokio::try_join!(
-            cx.read_for(STACK_READERS, kind.certificates(cx.api)),
+            cx.read_for(STACK_READERS, cx.api.stored_certificates(kind)),
             cx.read_for(STACK_READERS, cx.api.secret_origins()),
-            cx.read_as_admin(unused.query(ANY_AGE)),
-            cx.read_if_supported(STACK_READERS, values),
+            cx.read_as_admin(cx.api.unused(kind).query(ANY_AGE)),
+            cx.read_if_supported(STACK_READERS, cx.api.current_values(kind)),
         )?;
         retained.retain(|value| value.is_config == (kind == Kind::Config));
         Ok(Details {

@@ -12,14 +12,11 @@ use waxseal_api_types::{
 use waxseal_client::Client;
 use waxseal_cluster::shell_word;
 
-use super::{
-    progress::{Progress, unused_version_warnings},
-    read,
-};
+use super::progress::{Progress, unused_version_warnings};
 use crate::{
     commands::secret::{Kind, SECRET},
     failure::{Exit, Failure},
-    output::{self, decode_response, shown},
+    output::{self, shown},
     wait::Wait,
 };
 
@@ -106,7 +103,7 @@ fn ps_hint(kind: Kind, object: &CurrentVersion) -> String {
 
 /// Reads an object's versions, without the tasks that a rollout doesn't wait for.
 async fn read_versions(client: &Client, kind: Kind, id: &str) -> Result<Versions, Failure> {
-    let mut found: Versions = decode_response(read(client, kind, id).await?)?;
+    let mut found = client.versions(kind.api, id).await?;
     found.tasks.retain(|task| !task.skipped);
     Ok(found)
 }
@@ -151,7 +148,7 @@ impl<'a> Watcher<'a> {
 
     /// Finds the secrets without tasks in one request. If that fails, each of them is read instead.
     async fn skip_unused(&mut self, client: &Client) {
-        if let Ok(rollouts) = client.secret_rollouts().await {
+        if let Ok(rollouts) = client.rollouts(SECRET.api).await {
             let used: BTreeSet<_> = rollouts.iter().map(|rollout| &rollout.id).collect();
             (self.queue).retain(|index| used.contains(&self.objects[*index].wanted.id));
         }
