@@ -214,6 +214,12 @@ impl From<ApiError> for Problem {
     }
 }
 
+impl From<ClusterError> for Problem {
+    fn from(error: ClusterError) -> Problem {
+        Problem(error.into())
+    }
+}
+
 impl IntoResponse for Problem {
     fn into_response(self) -> Response {
         self.0.into_problem()

@@ -6,7 +6,7 @@ use waxseal_api_types::addresses::{AddressRequest, NodeAddresses};
 use crate::{
     cluster::dry_run,
     http::{
-        error::{ApiError, Problem},
+        error::Problem,
         extract::Json,
         respond,
         routes::{Permission, Routes, doc},
@@ -33,7 +33,7 @@ pub(crate) fn routes() -> Routes {
 }
 
 async fn show(State(api): State<ApiState>) -> Result<Response, Problem> {
-    Ok(respond::ok(&api.node.addresses().map_err(ApiError::from)?)?)
+    Ok(respond::ok(&api.node.addresses()?)?)
 }
 
 async fn change(
@@ -41,6 +41,6 @@ async fn change(
     Json(mut body): Json<AddressRequest>,
 ) -> Result<Response, Problem> {
     body.dry_run |= dry_run::is_active();
-    let changed = api.node.change_addresses(body).await;
-    Ok(respond::ok(&changed.map_err(ApiError::from)?)?)
+    let changed = api.node.change_addresses(body).await?;
+    Ok(respond::ok(&changed)?)
 }

@@ -159,11 +159,7 @@ async fn create(
             .hint("specify at least one recipient")
             .into());
     }
-    let mark = source
-        .mark
-        .as_ref()
-        .ok_or(ClusterError::NotInSwarm)
-        .map_err(ApiError::from)?;
+    let mark = source.mark.as_ref().ok_or(ClusterError::NotInSwarm)?;
     if dry_run::is_active() {
         return Ok(respond::empty(StatusCode::OK));
     }
@@ -358,7 +354,7 @@ pub(super) async fn start_cluster(
     api: &ApiState,
     request: RestoreRequest,
 ) -> Result<Response, Problem> {
-    let restored = api.node.restore(request).await.map_err(ApiError::from)?;
+    let restored = api.node.restore(request).await?;
     let response = Restored {
         node_id: restored.node_id,
         backup_at: restored.backup_at.map(time_text),

@@ -18,7 +18,7 @@ use crate::{
     cluster::{ClusterError, ManagerGroup},
     docker::swarm::normalize_remote_addr,
     http::{
-        error::{ApiError, Problem},
+        error::Problem,
         extract::{Json, Params},
         respond,
         routes::{Permission, Routes, doc},
@@ -59,7 +59,7 @@ async fn list(State(api): State<ApiState>, params: Params) -> Result<Response, P
     let Some(group) = api.node.managers() else {
         // This node isn't running a manager, so return the same error as other routes.
         api.read(|_| ()).await?;
-        return Err(ApiError::from(ClusterError::Preparing).into());
+        return Err(ClusterError::Preparing.into());
     };
     let (mut known, mut probes) = (RecordedManagers::new(), None);
     let mut read = |state: &waxseal_cluster::State| known = recorded_managers(state);
@@ -132,9 +132,6 @@ async fn peer(
     Json(body): Json<PeerRequest>,
 ) -> Result<Response, Problem> {
     let addr = normalize_remote_addr(&body.addr)?;
-    api.node
-        .contact_manager(addr)
-        .await
-        .map_err(ApiError::from)?;
+    api.node.contact_manager(addr).await?;
     Ok(respond::empty(StatusCode::ACCEPTED))
 }

@@ -110,7 +110,7 @@ async fn start_rejoin(
     let addr = normalize_remote_addr(&body.addr)?;
     let token = JoinToken::parse(&body.token.in_one_line());
     let token = token.map_err(|error| ApiError::bad_request(error.to_string()))?;
-    api.node.rejoin(addr, token).await.map_err(ApiError::from)?;
+    api.node.rejoin(addr, token).await?;
     progress(State(api)).await
 }
 
@@ -128,7 +128,7 @@ async fn task_files(
             .hint("run this command as root on the node's host")
             .into());
     }
-    let files = api.node.task_files().await.map_err(ApiError::from)?;
+    let files = api.node.task_files().await?;
     Ok(respond::ok(&files)?)
 }
 

@@ -17,7 +17,7 @@ use super::backup::{file_key, split_options, start_cluster};
 use crate::{
     cluster::{RestoreRequest, RestoreSource, StockManager, dry_run},
     http::{
-        error::{ApiError, Problem},
+        error::Problem,
         extract::{Caller, Json, Params},
         respond,
         routes::{Permission, Routes, doc},
@@ -99,12 +99,12 @@ pub(crate) fn routes() -> Routes {
 }
 
 async fn status(State(api): State<ApiState>) -> Result<Response, Problem> {
-    let status = api.takeover.status().await.map_err(ApiError::from)?;
+    let status = api.takeover.status().await?;
     Ok(respond::ok(&status)?)
 }
 
 async fn check(State(api): State<ApiState>) -> Result<Response, Problem> {
-    let plan = api.takeover.check().await.map_err(ApiError::from)?;
+    let plan = api.takeover.check().await?;
     Ok(respond::ok(&plan)?)
 }
 
@@ -112,17 +112,17 @@ async fn run(
     State(api): State<ApiState>,
     Json(body): Json<RunRequest>,
 ) -> Result<Response, Problem> {
-    api.takeover.run(body).await.map_err(ApiError::from)?;
+    api.takeover.run(body).await?;
     Ok(respond::empty(StatusCode::ACCEPTED))
 }
 
 async fn check_back(State(api): State<ApiState>) -> Result<Response, Problem> {
-    let plan = api.takeover.check_back().await.map_err(ApiError::from)?;
+    let plan = api.takeover.check_back().await?;
     Ok(respond::ok(&plan)?)
 }
 
 async fn back(State(api): State<ApiState>, Caller(actor): Caller) -> Result<Response, Problem> {
-    let op = api.takeover.confirmation().await.map_err(ApiError::from)?;
+    let op = api.takeover.confirmation().await?;
     api.propose(actor, op).await?;
     Ok(respond::empty(StatusCode::ACCEPTED))
 }
@@ -132,15 +132,14 @@ async fn cancel(
     Caller(actor): Caller,
     Json(body): Json<CancelRequest>,
 ) -> Result<Response, Problem> {
-    let canceled = api.takeover.cancel(actor, body).await;
-    canceled.map_err(ApiError::from)?;
+    api.takeover.cancel(actor, body).await?;
     Ok(respond::empty(StatusCode::OK))
 }
 
 async fn check_recover(State(api): State<ApiState>, params: Params) -> Result<Response, Problem> {
     let lost = params.all("lost").map(str::to_owned).collect();
-    let plan = api.takeover.check_recover(lost).await;
-    Ok(respond::ok(&plan.map_err(ApiError::from)?)?)
+    let plan = api.takeover.check_recover(lost).await?;
+    Ok(respond::ok(&plan)?)
 }
 
 async fn recover(
@@ -148,8 +147,7 @@ async fn recover(
     Caller(actor): Caller,
     Json(body): Json<RecoverRequest>,
 ) -> Result<Response, Problem> {
-    let recovered = api.takeover.recover(actor, body).await;
-    recovered.map_err(ApiError::from)?;
+    api.takeover.recover(actor, body).await?;
     Ok(respond::empty(StatusCode::OK))
 }
 
@@ -158,13 +156,12 @@ async fn finish(
     Caller(actor): Caller,
     Json(body): Json<FinishRequest>,
 ) -> Result<Response, Problem> {
-    let plan = api.takeover.plan_finish(&body).await;
-    let (finished, op) = plan.map_err(ApiError::from)?;
+    let (finished, op) = api.takeover.plan_finish(&body).await?;
     if let Some(op) = op {
         api.propose(actor, op).await?;
     }
     if body.wipe && !dry_run::is_active() {
-        api.takeover.wipe().await.map_err(ApiError::from)?;
+        api.takeover.wipe().await?;
     }
     Ok(respond::ok(&finished)?)
 }
@@ -183,7 +180,7 @@ async fn import(State(api): State<ApiState>, request: Request<Body>) -> Result<R
         content,
     };
     if dry_run::is_active() {
-        (api.node.check_restore(request).await).map_err(ApiError::from)?;
+        api.node.check_restore(request).await?;
         return Ok(respond::ok(&Restored::default())?);
     }
     start_cluster(&api, request).await

@@ -111,8 +111,8 @@ async fn add_share(
     State(api): State<ApiState>,
     Json(body): Json<ShareRequest>,
 ) -> Result<Response, Problem> {
-    let added = api.node.unlock_with_share(body.share.in_one_line()).await;
-    Ok(respond::ok(&added.map_err(ApiError::from)?)?)
+    let added = api.node.unlock_with_share(body.share.in_one_line()).await?;
+    Ok(respond::ok(&added)?)
 }
 
 async fn split_key(
