@@ -86,7 +86,7 @@ pub use node::role::Role;
 pub use node::token::{JoinToken, JoinTokens, TOKEN_SECRET_BYTES, TokenError};
 pub use skew::{describe_root_skew, describe_set_back, describe_skew, describe_validity_skew};
 pub use tls::{
-    ClientCertificates, LiveTls, ManagerKeys, TlsError, TlsOptions, client_tls,
+    ClientCertificates, ListenerTls, LiveTls, ManagerKeys, TlsError, TlsOptions, client_tls,
     describe_handshake_failure, fetch_root_tls, join_tls, server_tls, signer_tls,
 };
 pub use x509::csr::{Csr, CsrError};

@@ -6,7 +6,7 @@
 //! connections must close them.
 //!
 //! - The crypto provider is ring, with X25519MLKEM768 as the preferred key exchange. It is passed
-//!   explicitly rather than set as a process-wide default.
+//!   explicitly rather than set as a process-wide default. [`ListenerTls`] chooses among the others.
 //! - TLS 1.3 is the default, and TLS 1.2 is opt-in.
 //! - Resumption is disabled on both sides because a resumed session skips the certificate check.
 //! - Certificate validity, including for roots, is checked against the [`crate::Clock`].
@@ -15,6 +15,7 @@
 
 mod access;
 mod config;
+mod listener;
 mod live;
 mod verify;
 
@@ -23,6 +24,7 @@ pub use config::{
     ClientCertificates, TlsError, TlsOptions, client_tls, fetch_root_tls, join_tls, server_tls,
     signer_tls,
 };
+pub use listener::ListenerTls;
 pub use live::{ClockTime, LiveTls, ManagerKeys};
 pub use verify::describe_handshake_failure;
 pub use waxseal_key_exchange::describe_unsupported;

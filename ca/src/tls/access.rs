@@ -17,7 +17,8 @@ use rustls::{
 use time::OffsetDateTime;
 use webpki::{EndEntityCert, KeyUsage};
 
-use super::config::{H2, HTTP_1_1, TlsError, TlsOptions, provider};
+use super::config::{H2, HTTP_1_1, TlsError, TlsOptions};
+use super::listener::ListenerTls;
 use super::live::ClockTime;
 use super::verify::{HANDSHAKE, handshake_signatures};
 use crate::clock::Clock;
@@ -41,11 +42,41 @@ pub trait ApiCredentialSource: fmt::Debug + Send + Sync {
     fn current(&self) -> Option<Arc<ApiCredentials>>;
 }
 
-/// Builds the server configuration for users. Build it once and reuse it for every connection.
-///
-/// A client needs a certificate from the access CA. **An expired certificate is accepted**, because
-/// a TLS alert can't tell the user how to get a new one. The caller must check the user, serial,
-/// and expiration against the cluster's records on every request.
+impl ListenerTls {
+    /// Builds the configurations for a listener that users connect to.
+    ///
+    /// A client needs a certificate from the access CA. **An expired certificate is accepted**,
+    /// because a TLS alert can't tell the user how to get a new one. The caller must check the
+    /// user, serial, and expiration against the cluster's records on every request.
+    ///
+    /// # Errors
+    /// See [`TlsError`].
+    pub fn for_users(
+        source: Arc<dyn ApiCredentialSource>,
+        clock: Arc<dyn Clock>,
+        allow_tls12: bool,
+    ) -> Result<Self, TlsError> {
+        let options = TlsOptions {
+            allow_tls12,
+            ..TlsOptions::default()
+        };
+        let (handshakes, time) = (Arc::new(UserHandshakes(source)), Arc::new(ClockTime(clock)));
+        Self::new(|provider| {
+            let mut config = ServerConfig::builder_with_details(provider, time.clone())
+                .with_protocol_versions(options.versions())?
+                .with_client_cert_verifier(handshakes.clone())
+                .with_cert_resolver(handshakes.clone());
+            config.alpn_protocols = vec![H2.to_vec(), HTTP_1_1.to_vec()];
+            // A resumed session would skip the verifier.
+            config.send_tls13_tickets = 0;
+            config.session_storage = Arc::new(NoServerSessionStorage {});
+            Ok(config)
+        })
+    }
+}
+
+/// Like [`ListenerTls::for_users`], but builds a single configuration for all clients. It prefers
+/// P-384 to X25519 and P-256.
 ///
 /// # Errors
 /// See [`TlsError`].
@@ -54,20 +85,7 @@ pub fn user_api_tls(
     clock: Arc<dyn Clock>,
     allow_tls12: bool,
 ) -> Result<Arc<ServerConfig>, TlsError> {
-    let options = TlsOptions {
-        allow_tls12,
-        ..TlsOptions::default()
-    };
-    let handshakes = Arc::new(UserHandshakes(source));
-    let mut config = ServerConfig::builder_with_details(provider(), Arc::new(ClockTime(clock)))
-        .with_protocol_versions(options.versions())?
-        .with_client_cert_verifier(handshakes.clone())
-        .with_cert_resolver(handshakes);
-    config.alpn_protocols = vec![H2.to_vec(), HTTP_1_1.to_vec()];
-    // A resumed session would skip the verifier.
-    config.send_tls13_tickets = 0;
-    config.session_storage = Arc::new(NoServerSessionStorage {});
-    Ok(Arc::new(config))
+    Ok(ListenerTls::for_users(source, clock, allow_tls12)?.all_groups)
 }
 
 impl ApiCredentials {

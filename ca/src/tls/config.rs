@@ -10,6 +10,7 @@ use rustls::{
     SupportedProtocolVersion,
 };
 
+use super::listener::ListenerTls;
 use super::live::{ClockTime, LiveResolver, LiveTls};
 use super::verify::{ClientVerifier, DangerAcceptAnyServer, ServerVerifier, Trust};
 use crate::clock::{Clock, SystemClock};
@@ -72,25 +73,41 @@ pub(super) fn provider() -> Arc<CryptoProvider> {
     Arc::new(provider)
 }
 
-/// Builds a server configuration. Build it once and reuse it for every connection.
-///
-/// A client certificate is always verified if one is sent, even when it is optional. The caller
-/// must check the client's cluster and role using [`crate::peer_identity`] and the node table.
+impl ListenerTls {
+    /// Builds the configurations for a listener that nodes connect to.
+    ///
+    /// A client certificate is always verified if one is sent, even when it is optional. The caller
+    /// must check the client's cluster and role using [`crate::peer_identity`] and the node table.
+    ///
+    /// # Errors
+    /// See [`TlsError`].
+    pub fn for_nodes(live: &Arc<LiveTls>, options: TlsOptions) -> Result<Self, TlsError> {
+        let time = Arc::new(ClockTime(Arc::clone(live.clock())));
+        let verifier = Arc::new(ClientVerifier::new(
+            Arc::clone(live),
+            options.client_certificates,
+        ));
+        Self::new(|provider| {
+            let mut config = ServerConfig::builder_with_details(provider, time.clone())
+                .with_protocol_versions(options.versions())?
+                .with_client_cert_verifier(verifier.clone())
+                .with_cert_resolver(Arc::new(LiveResolver(Arc::clone(live))));
+            config.alpn_protocols = vec![H2.to_vec(), HTTP_1_1.to_vec()];
+            // A resumed session would skip the verifier.
+            config.send_tls13_tickets = 0;
+            config.session_storage = Arc::new(NoServerSessionStorage {});
+            Ok(config)
+        })
+    }
+}
+
+/// Like [`ListenerTls::for_nodes`], but builds a single configuration for all clients. It prefers
+/// P-384 to X25519 and P-256.
 ///
 /// # Errors
 /// See [`TlsError`].
 pub fn server_tls(live: &Arc<LiveTls>, options: TlsOptions) -> Result<Arc<ServerConfig>, TlsError> {
-    let time = Arc::new(ClockTime(Arc::clone(live.clock())));
-    let verifier = ClientVerifier::new(Arc::clone(live), options.client_certificates);
-    let mut config = ServerConfig::builder_with_details(provider(), time)
-        .with_protocol_versions(options.versions())?
-        .with_client_cert_verifier(Arc::new(verifier))
-        .with_cert_resolver(Arc::new(LiveResolver(Arc::clone(live))));
-    config.alpn_protocols = vec![H2.to_vec(), HTTP_1_1.to_vec()];
-    // A resumed session would skip the verifier.
-    config.send_tls13_tickets = 0;
-    config.session_storage = Arc::new(NoServerSessionStorage {});
-    Ok(Arc::new(config))
+    Ok(ListenerTls::for_nodes(live, options)?.all_groups)
 }
 
 /// Builds a client configuration for connecting to managers, using this node's certificate if it

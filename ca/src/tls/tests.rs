@@ -7,7 +7,10 @@ use std::{
 
 use rustls::{
     AlertDescription, CertificateError, ClientConfig, ClientConnection, Error, HandshakeKind,
-    OtherError, ProtocolVersion, ServerConfig, ServerConnection,
+    NamedGroup, OtherError, ProtocolVersion, ServerConfig, ServerConnection,
+    SupportedProtocolVersion,
+    server::Acceptor,
+    version::{TLS12, TLS13},
 };
 use time::OffsetDateTime;
 
@@ -471,28 +474,86 @@ fn the_root_is_fetched_without_verifying_the_server() {
 }
 
 #[test]
-fn nodes_prefer_the_hybrid_group_and_ask_older_clients_for_p384() {
+fn nodes_use_the_hybrid_group_without_a_retry() {
     let world = World::new();
-    let worker = world.node("w", Role::Worker);
-    for (client, group, kind) in [
-        (
-            client_tls(&worker, TlsOptions::default()).unwrap(),
-            rustls::NamedGroup::X25519MLKEM768,
-            HandshakeKind::Full,
-        ),
-        // A rustls server ranks P-384 above X25519, and has no setting to change that.
-        (
-            unverifying_client(&worker),
-            rustls::NamedGroup::secp384r1,
-            HandshakeKind::FullWithHelloRetryRequest,
-        ),
-    ] {
-        let (mut client, mut server) = connect(&client, &world.server(), MANAGER_SERVER_NAME);
-        let outcome = exchange(&mut client, &mut server);
-        assert_eq!((outcome.server, outcome.kind), (Ok(()), Some(kind)));
-        assert_eq!(
-            server.negotiated_key_exchange_group().unwrap().name(),
-            group
-        );
+    let client = client_tls(&world.node("w", Role::Worker), TlsOptions::default()).unwrap();
+    let listener = ListenerTls::for_nodes(&world.manager, TlsOptions::default()).unwrap();
+    let expected = (NamedGroup::X25519MLKEM768, HandshakeKind::Full);
+    assert_eq!(negotiate(&client, &listener), Ok(expected));
+}
+
+/// Tries every list of groups, in every order.
+#[test]
+fn a_client_gets_p384_only_if_it_can_use_no_other_group() {
+    use NamedGroup::{X25519, X25519MLKEM768, secp256r1, secp384r1};
+    let options = TlsOptions {
+        allow_tls12: true,
+        ..TlsOptions::default()
+    };
+    let listener = ListenerTls::for_nodes(&World::new().manager, options).unwrap();
+    let mut lists = vec![Vec::new()];
+    for group in [X25519MLKEM768, X25519, secp256r1, secp384r1] {
+        for list in lists.clone() {
+            let inserted = |at| [&list[..at], &[group], &list[at..]].concat();
+            lists.extend((0..=list.len()).map(inserted));
+        }
     }
+    for offered in &lists[1..] {
+        let first_of = |groups: &[NamedGroup]| offered.iter().find(|it| groups.contains(it));
+        let classical = first_of(&[X25519, secp256r1]).or(first_of(&[secp384r1]));
+        let best = *first_of(&[X25519MLKEM768]).or(classical).unwrap();
+        // The client sends keys for only the hybrid group and its first other group.
+        let first_classical = first_of(&[X25519, secp256r1, secp384r1]);
+        let kind = if best == X25519MLKEM768 || Some(&best) == first_classical {
+            HandshakeKind::Full
+        } else {
+            HandshakeKind::FullWithHelloRetryRequest
+        };
+        let found = negotiate(&client_offering(offered, &TLS13), &listener);
+        assert_eq!(found, Ok((best, kind)), "{offered:?}");
+        if let Some(&group) = classical {
+            let found = negotiate(&client_offering(offered, &TLS12), &listener);
+            assert_eq!(found, Ok((group, HandshakeKind::Full)), "{offered:?}");
+        }
+    }
+}
+
+fn client_offering(
+    groups: &[NamedGroup],
+    version: &'static SupportedProtocolVersion,
+) -> Arc<ClientConfig> {
+    let mut provider = waxseal_key_exchange::provider();
+    let known = std::mem::take(&mut provider.kx_groups);
+    for name in groups {
+        let group = known.iter().find(|group| group.name() == *name);
+        provider.kx_groups.push(*group.unwrap());
+    }
+    let config = ClientConfig::builder_with_provider(Arc::new(provider))
+        .with_protocol_versions(&[version])
+        .unwrap()
+        .dangerous()
+        .with_custom_certificate_verifier(Arc::new(verify::DangerAcceptAnyServer))
+        .with_no_client_auth();
+    Arc::new(config)
+}
+
+/// Completes a handshake with the configuration that `listener` selects.
+fn negotiate(
+    client: &Arc<ClientConfig>,
+    listener: &ListenerTls,
+) -> Result<(NamedGroup, HandshakeKind), Error> {
+    let name = MANAGER_SERVER_NAME.try_into().unwrap();
+    let mut client = ClientConnection::new(Arc::clone(client), name)?;
+    let (mut hello, mut acceptor) = (Vec::new(), Acceptor::default());
+    client.write_tls(&mut hello).unwrap();
+    acceptor.read_tls(&mut hello.as_slice()).unwrap();
+    let accepted = acceptor.accept().map_err(|(error, _)| error)?.unwrap();
+    let config = listener.select(&accepted.client_hello());
+    let mut server = accepted
+        .into_connection(config)
+        .map_err(|(error, _)| error)?;
+    let outcome = exchange(&mut client, &mut server);
+    outcome.client.and(outcome.server)?;
+    let group = server.negotiated_key_exchange_group().unwrap();
+    Ok((group.name(), outcome.kind.unwrap()))
 }

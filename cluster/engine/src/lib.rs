@@ -38,7 +38,7 @@ use futures::future::BoxFuture;
 use tokio::{sync::watch, time::sleep};
 use tokio_util::task::AbortOnDropHandle;
 use tonic::service::Routes;
-use waxseal_ca::{ClientCertificates, Clock, TlsOptions, server_tls};
+use waxseal_ca::{ClientCertificates, Clock, ListenerTls, TlsOptions};
 use waxseal_cluster::{
     objects::{ContainerProblem, ExitHealth, Node, Task, TaskState, TaskStatus},
     timestamp,
@@ -143,7 +143,7 @@ impl Gate {
             allow_tls12: config.allow_tls12,
             client_certificates: ClientCertificates::Optional,
         };
-        let tls = server_tls(&certificates.tls, options)
+        let tls = ListenerTls::for_nodes(&certificates.tls, options)
             .map_err(|error| GateError::Certificates(Box::new(error)))?;
         let docker = DockerSocket::new(&config.docker);
         let launcher = Launcher::new(&config.exec_root);

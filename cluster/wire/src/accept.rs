@@ -27,18 +27,18 @@ use std::{
 
 use hyper::server::conn::http2;
 use hyper_util::rt::{TokioIo, TokioTimer};
-use rustls::{ServerConfig, pki_types::CertificateDer};
+use rustls::pki_types::CertificateDer;
 use tokio::{
     net::{TcpListener, TcpSocket, TcpStream},
     sync::Semaphore,
     task::JoinHandle,
     time::{self, Instant},
 };
-use tokio_rustls::{TlsAcceptor, server::TlsStream};
+use tokio_rustls::{LazyConfigAcceptor, server::TlsStream};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tonic::service::Routes;
 use tracing::{debug, warn};
-use waxseal_ca::{Clock, Role};
+use waxseal_ca::{Clock, ListenerTls, Role};
 
 use self::{
     connection_limit::{Bounds, ConnectionLimit, Slot},
@@ -77,7 +77,7 @@ pub struct Acceptor {
     pub routes: Routes,
     /// TLS settings for new connections. Their identity and trust roots can change while the
     /// listener is running.
-    pub tls: Arc<ServerConfig>,
+    pub tls: ListenerTls,
     /// The clock used to detect that an open connection's certificate has expired.
     pub clock: Arc<dyn Clock>,
     /// The registry of member connections.
@@ -189,7 +189,7 @@ impl Acceptor {
         };
         let server = Arc::new(Server {
             context: Arc::new(context),
-            tls: TlsAcceptor::from(self.tls),
+            tls: self.tls,
             handshakes: Handshakes::new(self.connections),
             anonymous: ConnectionLimit::new(ANONYMOUS),
             draining: draining.clone(),
@@ -209,7 +209,7 @@ impl Acceptor {
 
 struct Server {
     context: Arc<ListenerContext>,
-    tls: TlsAcceptor,
+    tls: ListenerTls,
     handshakes: Handshakes,
     /// Connections from callers that are not members.
     anonymous: Arc<ConnectionLimit>,
@@ -296,7 +296,9 @@ impl Server {
         // Until it sends something, a caller costs only a file descriptor.
         time::timeout(limits::FIRST_BYTE_TIMEOUT, stream.peek(&mut [0])).await??;
         let began = self.context.clock.now();
-        let stream = self.tls.accept(stream).await?;
+        let hello = LazyConfigAcceptor::new(rustls::server::Acceptor::default(), stream).await?;
+        let config = self.tls.select(&hello.client_hello());
+        let stream = hello.into_stream(config).await?;
         let chain: Arc<[CertificateDer<'static>]> = stream
             .get_ref()
             .1

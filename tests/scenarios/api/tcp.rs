@@ -124,6 +124,14 @@ fn who_has_a_certificate_may_call_over_tcp_and_nobody_else() -> Result<()> {
             let said = exchange(address, &client, &[protocol])?;
             ensure!(said.contains("200 OK") == taken, "{protocol}: {said}");
         }
+        for (groups, chosen) in [("X25519:P-384", "X25519"), ("P-384", "ECDH, secp384r1")] {
+            let said = exchange(address, &client, &["-groups", groups])?;
+            let key = format!("Temp Key: {chosen},");
+            ensure!(
+                said.contains("200 OK") && said.contains(&key),
+                "{groups}: {said}"
+            );
+        }
         let docker = node.docker.over_tcp(&host, Some(&client));
         docker.ok_with_input(&["secret", "create", "s", "-"], b"of a remote caller")?;
         ensure!(docker.ok(&["secret", "ls", "--format", "{{.Name}}"])? == "s");

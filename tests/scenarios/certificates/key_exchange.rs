@@ -37,7 +37,10 @@ fn a_manager_chooses_the_hybrid_group_and_accepts_older_clients() -> Result<()> 
             ("-groups X25519MLKEM768", "group: X25519MLKEM768", 1),
             // This client prefers the hybrid group, but sends only an X25519 share at first.
             ("-groups X25519MLKEM768:*X25519", "group: X25519MLKEM768", 2),
+            // Docker Engines without the hybrid group offer these groups.
+            ("-groups X25519:P-256:P-384:P-521", "Temp Key: X25519,", 1),
             ("-groups X25519", "Temp Key: X25519,", 1),
+            ("-groups P-256:P-384", "Temp Key: ECDH, prime256v1", 1),
             ("-groups P-256", "Temp Key: ECDH, prime256v1", 1),
             ("-groups P-384", "Temp Key: ECDH, secp384r1", 1),
         ] {

@@ -9,7 +9,8 @@ use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 use waxseal_api_types::{
     Concealed,
     ca::{
-        ChangeOptions, NodeContact, NodeProgress, OpenIssuer, RootStatus, RotateRequest, RotationState,
+        ChangeOptions, NodeContact, NodeProgress, OpenIssuer, RootStatus, RotateRequest,
+        RotationState,
     },
 };
 use waxseal_ca::import;

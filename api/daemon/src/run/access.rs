@@ -9,7 +9,7 @@ use tokio_util::task::AbortOnDropHandle;
 use waxseal_api::Listener;
 use waxseal_ca::{
     AccessCa, canonical_host,
-    tls::{ApiCredentialSource, ApiCredentials, user_api_tls},
+    tls::{ApiCredentialSource, ApiCredentials, ListenerTls},
 };
 use waxseal_cluster::{
     chain_text,
@@ -67,7 +67,7 @@ pub(crate) async fn listeners(
         signed: Mutex::default(),
     });
     let clock = Arc::clone(&daemon.context.clock);
-    let tls = user_api_tls(source, clock, config.allow_tls12);
+    let tls = ListenerTls::for_users(source, clock, config.allow_tls12);
     let tls = tls.map_err(|error| TlsError::Config(error.into()))?;
     listeners.push(Listener::users(
         Arc::clone(&socket),

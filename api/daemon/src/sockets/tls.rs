@@ -18,10 +18,11 @@ use rustls::{
         NoServerSessionStorage, WebPkiClientVerifier,
         danger::{ClientCertVerified, ClientCertVerifier},
     },
+    sign::{CertifiedKey, SingleCertAndKey},
 };
 use time::OffsetDateTime;
 use waxseal_ca::{
-    Clock,
+    Clock, ListenerTls,
     import::{self, ImportError, MAX_FILE_BYTES},
     service::is_service_certificate,
     tls::ClockTime,
@@ -102,11 +103,7 @@ impl TlsFiles {
     ///
     /// # Errors
     /// Returns a [`TlsError`].
-    pub fn load(
-        &self,
-        clock: Arc<dyn Clock>,
-        allow_tls12: bool,
-    ) -> Result<Arc<ServerConfig>, TlsError> {
+    pub fn load(&self, clock: Arc<dyn Clock>, allow_tls12: bool) -> Result<ListenerTls, TlsError> {
         let config = |error: Box<dyn std::error::Error + Send + Sync>| TlsError::Config(error);
         let provider = Arc::new(waxseal_key_exchange::provider());
         let anchors = self.anchors(clock.now(), &provider)?;
@@ -125,18 +122,23 @@ impl TlsFiles {
         } else {
             &[&rustls::version::TLS13][..]
         };
-        let time = Arc::new(ClockTime(clock));
-        let mut server = ServerConfig::builder_with_details(provider, time)
-            .with_protocol_versions(versions)
-            .map_err(|error| config(error.into()))?
-            .with_client_cert_verifier(Arc::new(anchors))
-            .with_single_cert(chain, key)
-            .map_err(|error| config(error.into()))?;
-        server.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
-        server.session_storage = Arc::new(NoServerSessionStorage {});
-        server.send_tls13_tickets = 0;
+        let certified = CertifiedKey::from_der(chain, key, &provider);
+        let certified = certified.map_err(|error| config(error.into()))?;
+        let identity = Arc::new(SingleCertAndKey::from(certified));
+        let (anchors, time) = (Arc::new(anchors), Arc::new(ClockTime(clock)));
+        let tls = ListenerTls::new(|provider| {
+            let mut server = ServerConfig::builder_with_details(provider, time.clone())
+                .with_protocol_versions(versions)
+                .map_err(|error| config(error.into()))?
+                .with_client_cert_verifier(anchors.clone())
+                .with_cert_resolver(identity.clone());
+            server.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
+            server.session_storage = Arc::new(NoServerSessionStorage {});
+            server.send_tls13_tickets = 0;
+            Ok(server)
+        })?;
         *self.expiration.lock() = expiration;
-        Ok(Arc::new(server))
+        Ok(tls)
     }
 
     fn identity(&self) -> Result<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>), TlsError> {

@@ -15,9 +15,12 @@ use tokio::{
     net::{TcpListener, TcpStream, UnixListener, UnixStream},
     sync::{OwnedSemaphorePermit, Semaphore, SetOnce, watch},
 };
-use tokio_rustls::{TlsAcceptor, rustls::ServerConfig, server::TlsStream};
+use tokio_rustls::{LazyConfigAcceptor, rustls::server::Acceptor, server::TlsStream};
 use tracing::{debug, warn};
-use waxseal_ca::x509::foreign_certificate::{ForeignCertificate, subject_and_serial};
+use waxseal_ca::{
+    ListenerTls,
+    x509::foreign_certificate::{ForeignCertificate, subject_and_serial},
+};
 use waxseal_cluster::objects::SocketCredential;
 
 use super::connection_limit::{ConnectionLimit, Origin, Slot};
@@ -51,8 +54,8 @@ pub struct TlsListener {
 
 /// The kind of client that a TLS listener serves, and the current configuration for it.
 enum TlsClients {
-    Administrators(watch::Receiver<Arc<ServerConfig>>),
-    Users(watch::Receiver<Option<Arc<ServerConfig>>>),
+    Administrators(watch::Receiver<ListenerTls>),
+    Users(watch::Receiver<Option<ListenerTls>>),
 }
 
 /// The number of handshakes in progress per source. A source is an IPv4 address or an IPv6 /64,
@@ -113,7 +116,7 @@ pub(crate) enum Accepted {
 /// A TLS handshake in progress.
 pub(crate) struct Handshake {
     stream: TcpStream,
-    acceptor: TlsAcceptor,
+    config: ListenerTls,
     is_user: bool,
     permits: (OwnedSemaphorePermit, SourcePermit),
 }
@@ -130,7 +133,7 @@ pub(crate) struct VerifiedConnection {
 impl Listener {
     /// Creates a TLS listener. `config` must require client certificates, because every client that
     /// it accepts has full access. Configuration changes apply to new connections.
-    pub fn tls(listener: TcpListener, config: watch::Receiver<Arc<ServerConfig>>) -> Listener {
+    pub fn tls(listener: TcpListener, config: watch::Receiver<ListenerTls>) -> Listener {
         let listener = Arc::new(SetOnce::from(listener));
         Listener::with_tls(listener, TlsClients::Administrators(config))
     }
@@ -139,7 +142,7 @@ impl Listener {
     /// Connections are dropped while there is no configuration. `listener` can be set later.
     pub fn users(
         listener: Arc<SetOnce<TcpListener>>,
-        config: watch::Receiver<Option<Arc<ServerConfig>>>,
+        config: watch::Receiver<Option<ListenerTls>>,
     ) -> Listener {
         Listener::with_tls(listener, TlsClients::Users(config))
     }
@@ -189,7 +192,7 @@ impl Listener {
                 let (stream, source, config) = loop {
                     let (stream, address) = tls.listener.wait().await.accept().await?;
                     let config = match &tls.clients {
-                        TlsClients::Administrators(config) => Some(Arc::clone(&config.borrow())),
+                        TlsClients::Administrators(config) => Some(config.borrow().clone()),
                         TlsClients::Users(config) => config.borrow().clone(),
                     };
                     // Drop the connection if its source has too many handshakes in progress.
@@ -199,7 +202,7 @@ impl Listener {
                 };
                 Ok(Accepted::Tls(Handshake {
                     stream,
-                    acceptor: TlsAcceptor::from(config),
+                    config,
                     is_user: !self.is_for_administrators(),
                     permits: (permit, source),
                 }))
@@ -219,9 +222,12 @@ impl Handshake {
         if let Err(error) = self.stream.set_nodelay(true) {
             debug!(%error, "failed to set TCP_NODELAY on an API connection");
         }
-        let handshake =
-            tokio::time::timeout(HANDSHAKE_TIMEOUT, self.acceptor.accept(self.stream)).await;
-        let stream = match handshake {
+        let handshake = async {
+            let hello = LazyConfigAcceptor::new(Acceptor::default(), self.stream).await?;
+            let config = self.config.select(&hello.client_hello());
+            hello.into_stream(config).await
+        };
+        let stream = match tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake).await {
             Ok(Ok(stream)) => stream,
             // This kind means a TLS error. A health check that only connects causes another one.
             Ok(Err(error)) if self.is_user && error.kind() == io::ErrorKind::InvalidData => {

@@ -8,8 +8,8 @@ use tokio::{net::TcpListener, sync::mpsc};
 use tokio_stream::{StreamExt, wrappers::ReceiverStream};
 use tonic::{Request, Response, Status, Streaming, async_trait, service::Routes};
 use waxseal_ca::{
-    CertificateExpiry, Csr, JoinToken, LiveTls, NodeCredentials, NodeIdentity, NodeKey,
-    NodeProfile, Role, RootAuthority, TlsOptions, server_tls, test_util::ManualClock,
+    CertificateExpiry, Csr, JoinToken, ListenerTls, LiveTls, NodeCredentials, NodeIdentity,
+    NodeKey, NodeProfile, Role, RootAuthority, TlsOptions, test_util::ManualClock,
     x509::serial::Serial,
 };
 use waxseal_cluster::objects::{
@@ -157,7 +157,7 @@ impl Manager {
         let connections = Connections::new();
         let acceptor = Acceptor {
             routes,
-            tls: server_tls(&tls, TlsOptions::default()).unwrap(),
+            tls: ListenerTls::for_nodes(&tls, TlsOptions::default()).unwrap(),
             clock: clock.clone(),
             connections: connections.clone(),
             relay: Relay::none(),

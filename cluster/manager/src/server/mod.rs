@@ -12,7 +12,7 @@ use tokio::{net::TcpListener, sync::watch, time::sleep};
 use tokio_util::task::TaskTracker;
 use tonic::service::Routes;
 use tower::service_fn;
-use waxseal_ca::{ClientCertificates, TlsOptions, server_tls};
+use waxseal_ca::{ClientCertificates, ListenerTls, TlsOptions};
 use waxseal_cluster::{
     objects::Node,
     trust::admission::{Admission, Call},
@@ -108,7 +108,7 @@ pub(crate) fn serve(
         allow_tls12: config.allow_tls12,
         client_certificates: ClientCertificates::Optional,
     };
-    let tls = server_tls(&config.tls, options)?;
+    let tls = ListenerTls::for_nodes(&config.tls, options)?;
     if config.allow_tls12 {
         tracing::warn!(address = %config.listen, "TLS 1.2 is accepted on this port");
     }

@@ -21,8 +21,8 @@ use tonic::{
     Code, Request, Response, Status, Streaming, async_trait, client::Grpc, metadata::MetadataMap,
 };
 use waxseal_ca::{
-    CertificateExpiry, Csr, LiveTls, NodeCredentials, NodeIdentity, NodeKey, NodeProfile, Purpose,
-    Role, RootAuthority, TlsOptions, server_tls, test_util::ManualClock, verify_chain,
+    CertificateExpiry, Csr, ListenerTls, LiveTls, NodeCredentials, NodeIdentity, NodeKey,
+    NodeProfile, Purpose, Role, RootAuthority, TlsOptions, test_util::ManualClock, verify_chain,
     x509::serial::Serial,
 };
 
@@ -314,7 +314,7 @@ fn server(
         routes: Routes::new(DispatcherServer::new(services.clone()))
             .add_service(NodeCaServer::new(services.clone()))
             .add_service(LogBrokerServer::new(services.clone())),
-        tls: server_tls(&live, TlsOptions::default()).unwrap(),
+        tls: ListenerTls::for_nodes(&live, TlsOptions::default()).unwrap(),
         clock: clock.clone(),
         connections: connections.clone(),
         relay: Relay {

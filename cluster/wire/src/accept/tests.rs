@@ -16,8 +16,8 @@ use tokio::{
 use tokio_stream::{StreamExt, wrappers::ReceiverStream};
 use tonic::{Code, Request, Response, Status, async_trait};
 use waxseal_ca::{
-    CertificateExpiry, Csr, LiveTls, NodeCredentials, NodeIdentity, NodeKey, NodeProfile, Role,
-    RootAuthority, TlsOptions, server_tls, test_util::ManualClock, x509::serial::Serial,
+    CertificateExpiry, Csr, ListenerTls, LiveTls, NodeCredentials, NodeIdentity, NodeKey,
+    NodeProfile, Role, RootAuthority, TlsOptions, test_util::ManualClock, x509::serial::Serial,
 };
 
 use super::*;
@@ -135,7 +135,7 @@ impl World {
         let held = Arc::clone(&desk.held);
         let acceptor = Acceptor {
             routes: Routes::new(DispatcherService::new(Echo)).add_service(NodeCaServer::new(desk)),
-            tls: server_tls(&manager, TlsOptions::default()).unwrap(),
+            tls: ListenerTls::for_nodes(&manager, TlsOptions::default()).unwrap(),
             clock: clock.clone(),
             connections: connections.clone(),
             relay: Relay::none(),
