@@ -26,6 +26,8 @@ mod record;
 mod release;
 mod restart;
 mod services;
+#[cfg(test)]
+mod testing;
 
 use std::{
     net::{Ipv4Addr, SocketAddr, TcpListener},
@@ -236,13 +238,20 @@ impl Gate {
         }
     }
 
-    /// Applies the cluster's latest node object, network keys, and managers.
-    pub fn follow_node(&self, node: &Node, keys: Vec<EncryptionKey>, managers: &[WeightedPeer]) {
+    /// Applies the cluster's latest node object, network keys, and managers. `has_newer_keys` is
+    /// `None` if the manager doesn't report whether it is about to send newer keys.
+    pub fn follow_node(
+        &self,
+        node: &Node,
+        keys: Vec<EncryptionKey>,
+        has_newer_keys: Option<bool>,
+        managers: &[WeightedPeer],
+    ) {
         let peers = managers.iter().filter_map(|peer| peer.peer.as_ref());
         let addresses = peers.filter_map(|peer| peer.addr.parse::<SocketAddr>().ok());
         self.context.cluster.send_modify(|cluster| {
             cluster.node = Some(Arc::new(node.clone()));
-            cluster.keys.record(keys);
+            cluster.keys.record(keys, has_newer_keys);
             cluster.managers = addresses.map(|addr| addr.ip()).collect();
         });
     }

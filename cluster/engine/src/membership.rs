@@ -335,11 +335,7 @@ mod tests {
     use waxseal_cluster::objects::NodeDescription;
 
     use super::*;
-    use crate::{
-        GateStore,
-        certificates::{Certificates, new_record},
-        docker::RemoteManager,
-    };
+    use crate::{docker::RemoteManager, testing};
 
     const GATE: &str = "127.0.0.2:237";
 
@@ -420,28 +416,12 @@ mod tests {
         }
     }
 
-    struct NoStore;
-
-    impl GateStore for NoStore {
-        fn load(&self) -> std::io::Result<Option<Vec<u8>>> {
-            Ok(None)
-        }
-
-        fn save(&self, _: &[u8]) -> std::io::Result<()> {
-            Ok(())
-        }
-    }
-
     #[tokio::test]
     async fn the_description_shows_whether_overlay_networks_work() {
         let dir = tempfile::tempdir().unwrap();
-        let docker = DockerSocket::new(&dir.path().join("docker.sock"));
+        let context = testing::context(dir.path());
+        let docker = context.docker.clone();
         let listener = UnixListener::bind(docker.path()).unwrap();
-        let mut record = new_record([127, 0, 0, 2].into()).unwrap();
-        (record.node_id, record.engine_address) = ("n".into(), "192.0.2.1".into());
-        let certificates = Certificates::load(&record, Arc::new(waxseal_ca::SystemClock)).unwrap();
-        let (store, launcher) = (Arc::new(NoStore), crate::Launcher::new(dir.path()));
-        let context = GateContext::new(record, certificates, store, docker.clone(), launcher);
         context.wanted.send_replace(Wanted::Member(member("n")));
         context.set_description(NodeDescription::default());
         for (state, address, expected) in [

@@ -856,6 +856,10 @@ pub struct SessionMessage {
     /// Only the object IDs and versions are set.
     #[prost(message, repeated, tag = "470")]
     pub kept_values: ::prost::alloc::vec::Vec<::waxseal_cluster::objects::HeldValue>,
+    /// Whether the next message has newer network keys. A node that missed rotations gets one set per
+    /// message. Unset if the message has no keys, or if the manager doesn't report this.
+    #[prost(bool, optional, tag = "520")]
+    pub has_newer_keys: ::core::option::Option<bool>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Peer {

@@ -66,7 +66,9 @@ impl Containers {
     pub(crate) fn follow(&self, message: &mut SessionMessage) -> bool {
         let keys = std::mem::take(&mut message.network_bootstrap_keys);
         match (&self.gate, &message.node) {
-            (Some(gate), Some(node)) => gate.follow_node(node, keys, &message.managers),
+            (Some(gate), Some(node)) => {
+                gate.follow_node(node, keys, message.has_newer_keys, &message.managers);
+            }
             (Some(_), None) => {}
             (None, _) => return keys.is_empty(),
         }

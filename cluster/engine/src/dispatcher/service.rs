@@ -49,9 +49,7 @@ const COALESCE_DELAY: Duration = Duration::from_millis(50);
 /// Delay before the first message to a new engine process. If the engine gets that message within
 /// 100 ms of loading its containers, it doesn't restart the containers on cluster networks. See
 /// [`crate::restart`].
-const FIRST_MESSAGE_DELAY: Duration = Duration::from_millis(150);
-/// How long to wait for missed network keys, so that a new engine starts with the newest set.
-const KEYS_DELAY: Duration = Duration::from_millis(50);
+const FIRST_MESSAGE_DELAY: Duration = Duration::from_millis(200);
 /// Delay between sending the engine its network addresses and sending it tasks. The two use
 /// separate streams, and the engine fails any task that arrives before the address for its network.
 const ADDRESS_LEAD: Duration = Duration::from_millis(100);
@@ -223,9 +221,6 @@ async fn send_session_messages(
     let mut cluster = context.cluster.subscribe();
     let mut news = SessionMessages::new(session.id.clone(), session.certified, context);
     loop {
-        if context.keys_given.lock().is_none() && cluster.borrow().node.is_some() {
-            sleep(KEYS_DELAY).await;
-        }
         let mut from_cluster = cluster.borrow_and_update().clone();
         if session.is_arriving(from_cluster.node.as_deref()) {
             context.arrived.send_replace(true);
@@ -239,6 +234,12 @@ async fn send_session_messages(
             from_cluster = ClusterUpdates::default();
         }
         let given = *context.keys_given.lock();
+        // A new engine must start with the newest keys, or it can't read the other engines' gossip.
+        let awaits_keys = given.is_none() && from_cluster.keys.expects_newer();
+        let keys_deadline = from_cluster.keys.deadline().filter(|_| awaits_keys);
+        if awaits_keys {
+            from_cluster = ClusterUpdates::default();
+        }
         let listen = context.wanted.borrow().addresses().map(|it| it.listen);
         // A new engine tries to open its gossip port only once, when it receives its first keys. Its
         // tasks must wait too, or other engines would never learn about them.
@@ -277,6 +278,7 @@ async fn send_session_messages(
             changed = cluster.changed() => if changed.is_err() { return },
             () = sender.closed() => return,
             Some(()) = OptionFuture::from(news.wake_at().map(sleep_until)) => news.wake(),
+            Some(()) = OptionFuture::from(keys_deadline.map(sleep_until)) => {}
             () = context.leftover_removed.notified() => news.set_up_mesh_again(),
         }
     }
@@ -364,5 +366,69 @@ async fn send_assignments(
             () = sender.closed() => return,
         }
         sleep(COALESCE_DELAY).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use waxseal_wire::swarmkit::EncryptionKey;
+
+    use super::*;
+    use crate::testing;
+
+    /// Connects a new engine while a manager sends one key set every `interval` milliseconds, with
+    /// these values for `has_newer_keys`. Returns the number of the engine's first set, and the
+    /// milliseconds until the engine gets it.
+    async fn first_keys(has_newer: &[Option<bool>], interval: u64) -> (u64, u128) {
+        let dir = tempfile::tempdir().unwrap();
+        let context = testing::context(dir.path());
+        *context.keys_given.lock() = None;
+        let session = Session::new(CertificateOrigin::Here, SessionRequest::default(), true);
+        let session = session.unwrap();
+        let (sender, mut receiver) = mpsc::channel(BACKLOG);
+        let gate = send_session_messages(&context, &session, &sender);
+        let begin = Instant::now();
+        let manager = async {
+            for (lamport_time, has_newer) in (1..).zip(has_newer) {
+                let key = EncryptionKey {
+                    lamport_time,
+                    ..EncryptionKey::default()
+                };
+                context.cluster.send_modify(|cluster| {
+                    cluster.node = Some(Arc::default());
+                    cluster.keys.record(vec![key], *has_newer);
+                });
+                sleep(Duration::from_millis(interval)).await;
+            }
+        };
+        let engine = async move {
+            loop {
+                let message = receiver.recv().await.unwrap();
+                let SessionMessage {
+                    node,
+                    network_bootstrap_keys: keys,
+                    ..
+                } = message.unwrap();
+                match keys.first() {
+                    Some(key) => return (key.lamport_time, begin.elapsed().as_millis()),
+                    None => assert!(node.is_none(), "tasks would start without keys"),
+                }
+            }
+        };
+        let all = async { tokio::join!(manager, gate, engine).2 };
+        timeout(Duration::from_secs(60), all).await.unwrap()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_new_engine_gets_the_newest_keys_as_soon_as_they_arrive() {
+        assert_eq!(first_keys(&[Some(false)], 1).await, (1, 0));
+        let backlog = [Some(true), Some(true), Some(false)];
+        assert_eq!(first_keys(&backlog, 1000).await, (3, 2000));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_new_engine_waits_for_a_pause_if_the_manager_does_not_report_its_backlog() {
+        assert_eq!(first_keys(&[None], 1).await, (1, 50));
+        assert_eq!(first_keys(&[None; 4], 40).await, (4, 170));
     }
 }

@@ -271,6 +271,7 @@ fn session_message(
             node: Some(node),
             managers,
             network_bootstrap_keys: Vec::new(),
+            has_newer_keys: None,
             root_ca: engine_move::roots(stored, cluster),
             issuers: bytes(rules.only.unwrap_or_default()),
             refused_issuers: bytes(rules.refused),

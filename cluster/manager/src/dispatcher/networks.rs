@@ -93,11 +93,8 @@ impl NetworkUpdates {
         }
         self.pause_mesh(&mut attachments);
         let cluster = state.cluster();
-        let keys = cluster.and_then(|cluster| cluster.network_keys.as_ref());
-        let keys = keys.and_then(|keys| self.next_keys(keys, node));
-        if let Some(keys) = keys {
-            self.offered = keys.time;
-            message.network_bootstrap_keys = encryption_keys(keys);
+        if let Some(keys) = cluster.and_then(|cluster| cluster.network_keys.as_ref()) {
+            self.offer_keys(keys, node, message);
         }
         if let Some(sent) = &mut message.node {
             sent.attachments = attachments;
@@ -107,6 +104,14 @@ impl NetworkUpdates {
                 let labels = &mut spec.annotations.get_or_insert_default().labels;
                 labels.insert(REPEAT_LABEL.to_owned(), self.repeats.to_string());
             }
+        }
+    }
+
+    fn offer_keys(&mut self, keys: &NetworkKeys, node: &Node, message: &mut SessionMessage) {
+        if let Some(set) = self.next_keys(keys, node) {
+            self.offered = set.time;
+            message.has_newer_keys = Some(keys.next_after(set.time).is_some());
+            message.network_bootstrap_keys = encryption_keys(set);
         }
     }
 
@@ -225,8 +230,9 @@ mod tests {
         news.wake();
     }
 
-    /// Returns the Lamport times of the key sets sent to a restarted node that had the first set.
-    fn keys_of_new_process(node: &Node) -> Vec<u64> {
+    /// Returns the Lamport time of each key set that a restarted node gets, and whether the message
+    /// announces newer keys.
+    fn keys_of_new_process(node: &Node) -> Vec<(u64, bool)> {
         let key = |lamport_time| NetworkKey {
             lamport_time,
             ..NetworkKey::default()
@@ -238,9 +244,10 @@ mod tests {
         };
         let mut news = NetworkUpdates::new(true);
         let next = || {
-            news.offered = news.next_keys(&keys, node)?.time;
+            let mut message = SessionMessage::default();
+            news.offer_keys(&keys, node, &mut message);
             let is_step = news.mark_sent(&UnconfirmedKeys::default());
-            is_step.then_some(news.sent)
+            is_step.then_some((news.sent, message.has_newer_keys?))
         };
         std::iter::from_fn(next).collect()
     }
@@ -251,7 +258,11 @@ mod tests {
             network_keys_seen: 3,
             ..Node::default()
         };
-        assert_eq!(keys_of_new_process(&had_first), [5], "an engine alone");
+        assert_eq!(
+            keys_of_new_process(&had_first),
+            [(5, false)],
+            "an engine alone"
+        );
         let plugin = PluginDescription {
             r#type: "Waxseal".into(),
             name: "host".into(),
@@ -267,7 +278,7 @@ mod tests {
             description: Some(description.into()),
             ..had_first
         };
-        assert_eq!(keys_of_new_process(&behind_daemon), [4, 5]);
+        assert_eq!(keys_of_new_process(&behind_daemon), [(4, true), (5, false)]);
     }
 
     #[tokio::test(start_paused = true)]

@@ -27,3 +27,24 @@ fn networks_outlive_changes_of_the_keys_while_a_daemon_is_away() -> Result<()> {
         meet(&after, "after")
     })
 }
+
+#[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
+fn a_restarted_host_rejoins_its_networks_after_it_missed_key_rotations() -> Result<()> {
+    scenario("gate-keys-restart", |scene| {
+        let mut swarm = EngineSwarm::gated(scene, 1, 1, &[], &[])?;
+        say(swarm.docker(), "network create -d overlay front")?;
+        let everywhere = ["--mode", "global"];
+        let before = create_with(&swarm, "before", "8081", &everywhere, 2)?;
+        meet(&before, "before")?;
+        swarm.managers.nodes[1].stop()?;
+        swarm.engines[1].stop()?;
+        swarm.managers.nodes[0]
+            .cli
+            .ok(&["network", "rotate-keys"])?;
+        swarm.engines[1].up()?;
+        swarm.managers.nodes[1].up()?;
+        let after = create_with(&swarm, "after", "8082", &everywhere, 2)?;
+        meet(&after, "after")
+    })
+}
