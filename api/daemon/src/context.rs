@@ -3,12 +3,12 @@
 use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
-use tokio::{sync::broadcast, time::Instant};
+use tokio::time::Instant;
 use waxseal_agent::{Executor, HostFacts, TaskIdentities};
 use waxseal_api::{ClusterError, DaemonInfo};
 use waxseal_ca::{Clock, LiveTls};
-use waxseal_cluster::ChangeRecord;
 use waxseal_engine::Gate;
+use waxseal_manager::ChangeFeed;
 
 use crate::{
     address::{AddressError, Addresses, Host, OlderEngine},
@@ -25,7 +25,7 @@ pub(crate) struct DaemonContext {
     pub(crate) config: DaemonConfig,
     pub(crate) storage: NodeStorage,
     pub(crate) clock: Arc<dyn Clock>,
-    pub(crate) changes: broadcast::Sender<ChangeRecord>,
+    pub(crate) changes: ChangeFeed,
     pub(crate) executor: Arc<dyn Executor>,
     /// The local manager that this host's Docker Engine connects to, if an engine is configured.
     pub(crate) gate: Option<Arc<Gate>>,
@@ -63,7 +63,7 @@ impl DaemonContext {
         facts: HostFacts,
         info: DaemonInfo,
     ) -> Arc<DaemonContext> {
-        let (changes, _) = broadcast::channel(CHANGE_BACKLOG);
+        let changes = ChangeFeed::new(CHANGE_BACKLOG);
         let unlocks = UnlockHistory::read(root.path());
         Arc::new(DaemonContext {
             storage: NodeStorage::new(root, Arc::clone(&config.disk)),

@@ -9,18 +9,17 @@ use std::{
 };
 
 use futures::future::BoxFuture;
-use tokio::sync::broadcast;
 use tokio_util::sync::CancellationToken;
 use waxseal_autolock::{Owner, keys::DekRing};
 use waxseal_ca::{CertificateExpiry, Clock, LiveTls};
 use waxseal_cluster::{
-    ChangeRecord, State,
+    State,
     objects::{Cluster, Node, NodeReport},
 };
 use waxseal_sources::Programs;
 use waxseal_wire::FEATURE_LEVEL;
 
-use crate::images::ImageReader;
+use crate::{change_feed::ChangeFeed, images::ImageReader};
 
 /// Configuration of a manager.
 pub struct ManagerConfig {
@@ -40,8 +39,8 @@ pub struct ManagerConfig {
     pub tls: Arc<LiveTls>,
     /// The wall clock.
     pub clock: Arc<dyn Clock>,
-    /// Channel on which changes are published.
-    pub changes: broadcast::Sender<ChangeRecord>,
+    /// Where changes are published.
+    pub changes: ChangeFeed,
     /// Whether to accept TLS 1.2 in addition to TLS 1.3.
     pub allow_tls12: bool,
     /// Overrides the cluster's certificate lifetime. For tests only.

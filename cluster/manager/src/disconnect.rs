@@ -16,7 +16,7 @@ use waxseal_cluster::{
 };
 use waxseal_wire::{Connections, Retain};
 
-use crate::{authorize, context::Core, replica::Replica};
+use crate::{authorize, change_feed::ChangeFeed, context::Core, replica::Replica};
 
 /// Interval at which a starting manager checks whether it has caught up.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -162,7 +162,7 @@ fn is_superseded(change: &Change) -> bool {
 /// Starts publishing changes once this manager has caught up. Other managers already published the
 /// changes replayed from the log, so this only publishes a change to the cluster object and
 /// disconnects removed nodes.
-pub(crate) async fn announce(disconnector: Disconnector, changes: broadcast::Sender<ChangeRecord>) {
+pub(crate) async fn announce(disconnector: Disconnector, changes: ChangeFeed) {
     let Disconnector {
         core,
         replica,
@@ -185,8 +185,7 @@ pub(crate) async fn announce(disconnector: Disconnector, changes: broadcast::Sen
     disconnector.recheck_all();
     let after = cluster();
     if before != after {
-        // There may be no receivers.
-        let _ = changes.send(ChangeRecord {
+        changes.publish(ChangeRecord {
             time: core.clock.now(),
             changes: vec![Change::Cluster {
                 old: before,

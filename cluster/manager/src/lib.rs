@@ -10,6 +10,7 @@
 
 // Types and helpers.
 mod audit_store;
+mod change_feed;
 mod clock;
 mod images;
 mod late_requests;
@@ -59,6 +60,7 @@ mod manager;
 #[doc(hidden)]
 pub use ca::fuzz;
 pub use ca::{ExternalError, ExternalSigner, OwnCertificate};
+pub use change_feed::ChangeFeed;
 pub use config::{JoinCluster, ManagerConfig, NewCluster, Start, UnlockTest};
 pub use context::component;
 pub use error::{ExternalConfigError, IssuerError, ProposeError, RestoreError, StartError, TooOld};

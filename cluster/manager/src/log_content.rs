@@ -4,7 +4,6 @@ use std::{path::PathBuf, sync::Arc};
 
 use futures::future::BoxFuture;
 use parking_lot::RwLock;
-use tokio::sync::broadcast;
 use waxseal_autolock::{Owner, keys::DekRing};
 use waxseal_ca::LiveTls;
 use waxseal_cluster::{PayloadCipher, State};
@@ -13,6 +12,7 @@ use waxseal_raft_store::{Disk, Member, StoreError, StoreOptions};
 
 use crate::{
     ca::{OwnCertificate, OwnNode, certify_temporarily},
+    change_feed::ChangeFeed,
     error::StartError,
     page_cipher::PageCipher,
     replica::state_machine::ClusterMachine,
@@ -47,7 +47,7 @@ impl LogContent {
                 ..StoreOptions::new(&dir, owner.clone(), deks)
             };
             // Replayed changes are not published.
-            let (changes, _) = broadcast::channel(1);
+            let changes = ChangeFeed::new(1);
             let opening = move || {
                 let opened = waxseal_raft_store::open(options)?;
                 let cluster =

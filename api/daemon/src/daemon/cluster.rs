@@ -474,7 +474,7 @@ impl Store for DaemonCluster {
     }
 
     fn changes(&self) -> broadcast::Receiver<ChangeRecord> {
-        self.0.context.changes.subscribe()
+        self.0.context.changes.subscribe_to_all()
     }
 
     async fn logs(

@@ -26,7 +26,7 @@ use waxseal_cluster::{
 use waxseal_raft::ticks::until_tick;
 use waxseal_wire::{GOSSIP_PORT, MAX_INTRODUCTIONS, connect_engine, introduce};
 
-use crate::context::Core;
+use crate::{change_feed::ChangeFeed, context::Core};
 
 /// Interval between checks of whether this manager needs to listen.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -45,7 +45,7 @@ pub(crate) struct GossipRelay {
 /// Listens for gossip whenever the cluster has Docker Engines.
 pub(crate) async fn introduce_engines(
     core: Arc<Core>,
-    changes: broadcast::Sender<ChangeRecord>,
+    changes: ChangeFeed,
     stopped: CancellationToken,
 ) {
     let Ok(advertised) = core.advertise_addr.parse::<SocketAddr>() else {
@@ -62,7 +62,7 @@ pub(crate) async fn introduce_engines(
 }
 
 impl GossipRelay {
-    async fn keep(self: Arc<Self>, changes: broadcast::Sender<ChangeRecord>) {
+    async fn keep(self: Arc<Self>, changes: ChangeFeed) {
         let mut was_busy = false;
         loop {
             self.wait_until_needed(changes.subscribe()).await;

@@ -21,7 +21,7 @@ use std::{
 
 use arc_swap::ArcSwapOption;
 use axum::{extract::Request, http::Response};
-use tokio::sync::{broadcast, watch};
+use tokio::sync::watch;
 use tokio_util::{
     sync::{CancellationToken, DropGuard},
     task::TaskTracker,
@@ -29,7 +29,6 @@ use tokio_util::{
 use tonic::{Status, body::Body, service::Routes};
 use tower::ServiceExt;
 use waxseal_ca::{CertificateExpiry, LiveTls};
-use waxseal_cluster::ChangeRecord;
 use waxseal_raft::Leader;
 use waxseal_wire::{
     Connections, DispatcherService, limits,
@@ -42,6 +41,7 @@ use waxseal_wire::{
 
 use crate::{
     ca::{Ca, NodeCaService, RejoinService},
+    change_feed::ChangeFeed,
     context::Core,
     dispatcher::{AwakeClock, Dispatcher, OwnLeadership, Sessions},
     error::IssuerError,
@@ -117,7 +117,7 @@ pub(crate) struct LeaderTasks {
     pub(crate) core: Arc<Core>,
     pub(crate) replica: Replica,
     pub(crate) connections: Connections,
-    pub(crate) changes: broadcast::Sender<ChangeRecord>,
+    pub(crate) changes: ChangeFeed,
     /// This manager's identity, used to authenticate to an external CA.
     pub(crate) tls: Arc<LiveTls>,
     pub(crate) certificate_expiry: Option<CertificateExpiry>,

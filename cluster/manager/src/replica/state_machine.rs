@@ -15,7 +15,6 @@ use std::{
 use futures::future::BoxFuture;
 use parking_lot::RwLock;
 use prost::encoding::WireType;
-use tokio::sync::broadcast;
 use waxseal_cluster::{
     Applied, Change, ChangeRecord, PayloadCipher, Refusal, Restorer, State, date_time,
     decode_batch, objects::Command,
@@ -26,6 +25,7 @@ use zeroize::Zeroizing;
 
 use crate::{
     audit_store::AuditStore,
+    change_feed::ChangeFeed,
     error::{ApplyError, RestoreError, TooOld},
     replica::{Timings, write_outcome::RecentRemovals},
 };
@@ -57,7 +57,7 @@ pub(crate) struct ClusterMachine {
     pub(crate) status: Arc<ApplyStatus>,
     pub(crate) monitor: Monitor,
     cipher: Arc<dyn PayloadCipher>,
-    changes: broadcast::Sender<ChangeRecord>,
+    changes: ChangeFeed,
     /// `None` while the log is only being inspected.
     audit: Option<Arc<AuditStore>>,
     /// Highest feature level that this binary supports.
@@ -73,7 +73,7 @@ impl ClusterMachine {
     pub(crate) fn open(
         snapshots: &SnapshotStore,
         cipher: Arc<dyn PayloadCipher>,
-        changes: broadcast::Sender<ChangeRecord>,
+        changes: ChangeFeed,
         feature_level: u32,
     ) -> Result<ClusterMachine, RestoreError> {
         let state = match snapshots.latest() {
@@ -239,8 +239,7 @@ impl Application for ClusterMachine {
         // Publish the changes together, before the callers get their responses. Waking a subscriber
         // for each command would cost more than the command itself.
         for record in news {
-            // There may be no receivers.
-            let _ = self.changes.send(record);
+            self.changes.publish(record);
         }
         Ok(outcomes.unwrap_or(Err(ApplyError::Panicked))?)
     }
@@ -273,7 +272,7 @@ impl Application for ClusterMachine {
         };
         if self.status.is_live() {
             // Only changes to the cluster object matter to the managers themselves.
-            let _ = self.changes.send(ChangeRecord {
+            self.changes.publish(ChangeRecord {
                 time: time::OffsetDateTime::UNIX_EPOCH,
                 changes: vec![Change::Cluster { old, new }],
             });

@@ -38,7 +38,8 @@ pub(crate) trait LeaderLoop: Send + 'static {
     const NAME: &'static str;
     const PACING: Pacing;
 
-    /// Returns true if `change` should start a step early.
+    /// Returns true if `change` should start a step early. This isn't called for the commands that
+    /// [`crate::ChangeFeed::subscribe`] omits.
     fn is_affected_by(change: &Change) -> bool;
 
     /// Does the work that is due, and returns how long to wait if nothing changes.

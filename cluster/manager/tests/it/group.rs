@@ -8,10 +8,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-use tokio::sync::broadcast;
 use waxseal_ca::{CertificateExpiry, Clock, NodeCredentials, Role, test_util::ManualClock};
 use waxseal_cluster::{
-    ChangeRecord, Refusal,
+    Refusal,
     objects::{
         Certificate, IssuanceState, IssuanceStatus, NodeRole, RequestCertificate, StoreCertificate,
         command::Op,
@@ -19,8 +18,8 @@ use waxseal_cluster::{
     timestamp,
 };
 use waxseal_manager::{
-    JoinCluster, Leader, Manager, ManagerConfig, NewCluster, ProposeError, Start, StartError,
-    component,
+    ChangeFeed, JoinCluster, Leader, Manager, ManagerConfig, NewCluster, ProposeError, Start,
+    StartError, component,
 };
 use waxseal_test_disk::DangerSimDisk;
 
@@ -51,7 +50,7 @@ pub(crate) struct Site {
     pub(crate) proxy: Option<Proxy>,
     pub(crate) manager: Option<Manager>,
     /// The changes that this manager publishes, across restarts.
-    pub(crate) changes: broadcast::Sender<ChangeRecord>,
+    pub(crate) changes: ChangeFeed,
 }
 
 impl Site {
@@ -65,7 +64,7 @@ impl Site {
             ahead: Duration::ZERO,
             proxy: None,
             manager: None,
-            changes: broadcast::channel(1024).0,
+            changes: ChangeFeed::new(1024),
         }
     }
 

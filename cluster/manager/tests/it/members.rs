@@ -119,7 +119,10 @@ async fn only_current_members_are_accepted() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn three_managers_replicate_and_survive_their_leader() {
     let mut group = Group::of(3).await;
-    let watched = group.sites.iter().map(|site| site.changes.subscribe());
+    let watched = group
+        .sites
+        .iter()
+        .map(|site| site.changes.subscribe_to_all());
     let mut watched: Vec<_> = watched.collect();
     let mut ids: Vec<_> = (0..20).map(|n| format!("s{n}")).collect();
     for id in &ids {

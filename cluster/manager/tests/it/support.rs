@@ -3,7 +3,6 @@
 use std::{net::Ipv4Addr, path::PathBuf, sync::Arc, time::Duration};
 
 use time::OffsetDateTime;
-use tokio::sync::broadcast;
 use tokio_stream::StreamExt;
 use tonic::{Status, Streaming};
 use waxseal_autolock::{
@@ -22,7 +21,7 @@ use waxseal_cluster::{
     },
 };
 use waxseal_manager::{
-    Manager, ManagerConfig, NewCluster, ProposeError, Start, StartError, component,
+    ChangeFeed, Manager, ManagerConfig, NewCluster, ProposeError, Start, StartError, component,
 };
 use waxseal_sources::Programs;
 use waxseal_test_disk::DangerSimDisk;
@@ -120,7 +119,7 @@ impl World {
             private_addr: None,
             tls: self.live(self.root.trust(), credentials),
             clock: self.clock.clone(),
-            changes: broadcast::channel(64).0,
+            changes: ChangeFeed::new(64),
             allow_tls12: false,
             danger_certificate_expiry: None,
             danger_feature_level: self.level,
