@@ -21,7 +21,9 @@
 //!   programs, set `WAXSEAL_BASELINES` to a list such as `62ec03a,stock`, or to an empty string.
 //!   - `releases-single` and `releases-concurrent` create 1 KiB secrets on 1 and 64 connections.
 //!   - `releases-large` creates 100 KiB secrets on 64 connections.
-//!   - `releases-joins` measures the manager's CPU time per join.
+//!   - `releases-joins` measures the manager's CPU time per join. Its clients offer only X25519.
+//!   - `releases-joins-classical` measures joins by clients without the post-quantum group, which
+//!     offer the same groups as older engines.
 //!   - `releases-rotation` measures its CPU time for a root rotation of 1,000 nodes (Waxseal only).
 //!     Set `WAXSEAL_ROTATION_NODES` for another number.
 //!   - `releases-memory` measures its memory with 10,000 secrets. Set `WAXSEAL_MEMORY_SECRETS` for
@@ -86,7 +88,7 @@ const ROUNDS: usize = 3;
 const MAX_ROUNDS: usize = 20;
 
 /// The parts that can be run individually.
-const PARTS: [&str; 43] = [
+const PARTS: [&str; 44] = [
     "floor",
     "secrets",
     "vault",
@@ -125,6 +127,7 @@ const PARTS: [&str; 43] = [
     "releases-concurrent",
     "releases-large",
     "releases-joins",
+    "releases-joins-classical",
     "releases-rotation",
     "releases-memory",
     "releases-idle",

@@ -23,10 +23,23 @@ use waxseal_ca::{
 
 use crate::clients::h2::Connection;
 
+/// Key exchange groups for a client to offer. The client sends a key for only the first one.
+pub(crate) type Groups = &'static [NamedGroup];
+
+/// Makes every server use the same group.
+pub(crate) const X25519_ONLY: Groups = &[NamedGroup::X25519];
+/// What a Docker Engine without the post-quantum group offers, except for P-521, which ring lacks.
+pub(crate) const CLASSICAL: Groups = &[
+    NamedGroup::X25519,
+    NamedGroup::secp256r1,
+    NamedGroup::secp384r1,
+];
+
 /// Connection settings shared by a cluster's joining nodes and by members that trust the same root.
 pub(crate) struct Dialler {
     address: SocketAddr,
     trust: Arc<TrustBundle>,
+    groups: Groups,
     provider: Arc<CryptoProvider>,
     verifier: Arc<FirstTime>,
     joining: Arc<ClientConfig>,
@@ -35,15 +48,19 @@ pub(crate) struct Dialler {
 impl Dialler {
     /// Creates a dialer for the manager at `address`. Each of the manager's certificates is
     /// verified only on first use.
-    pub(crate) fn new(address: SocketAddr, trust: Arc<TrustBundle>) -> Result<Dialler> {
+    pub(crate) fn new(
+        address: SocketAddr,
+        trust: Arc<TrustBundle>,
+        groups: Groups,
+    ) -> Result<Dialler> {
         let mut provider = waxseal_key_exchange::classical_provider();
-        // Use the algorithms that Go negotiates with either server.
+        // Use the cipher suite that Go negotiates with either server.
         provider
             .cipher_suites
             .retain(|suite| suite.suite() == CipherSuite::TLS13_AES_128_GCM_SHA256);
         provider
             .kx_groups
-            .retain(|group| group.name() == NamedGroup::X25519);
+            .retain(|group| groups.contains(&group.name()));
         let provider = Arc::new(provider);
         let verifier = Arc::new(FirstTime {
             trust: Arc::clone(&trust),
@@ -54,6 +71,7 @@ impl Dialler {
         Ok(Dialler {
             address,
             trust,
+            groups,
             provider,
             verifier,
             joining: Arc::new(finished(joining)),
@@ -62,7 +80,7 @@ impl Dialler {
 
     /// Returns a dialer for the same manager that trusts a different root.
     pub(crate) fn trusting(&self, trust: Arc<TrustBundle>) -> Result<Dialler> {
-        Dialler::new(self.address, trust)
+        Dialler::new(self.address, trust, self.groups)
     }
 
     /// Returns the trusted roots.

@@ -45,7 +45,10 @@ use self::{
     member::{Identity, Member},
 };
 use crate::{
-    clients::{dialler::Dialler, h2::Connection},
+    clients::{
+        dialler::{Dialler, X25519_ONLY},
+        h2::Connection,
+    },
     one_manager::joins::{Cluster, Joiner},
     servers::server::Server,
 };
@@ -300,7 +303,7 @@ impl Host {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()?;
-        let cluster = Cluster::of(server, &runtime)?;
+        let cluster = Cluster::of(server, &runtime, X25519_ONLY)?;
         let trust = Arc::clone(&cluster.trust);
         let fleet = Fleet {
             cluster,

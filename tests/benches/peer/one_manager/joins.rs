@@ -22,7 +22,7 @@ use waxseal_wire::{
 };
 
 use crate::{
-    clients::dialler::Dialler,
+    clients::dialler::{CLASSICAL, Dialler, Groups, X25519_ONLY},
     measure::{Measured, measure},
     report::Comparison,
     servers::server::{Program, Server},
@@ -78,13 +78,7 @@ pub(crate) fn compare(
     (at_once, count, target): Load,
 ) -> Result<()> {
     let runs = Comparison::run(programs, rounds, |program| {
-        Server::with_fresh(scene, program, |server| {
-            let measured = run(server, at_once, count)?;
-            let nodes = server.engine.get("/nodes")?;
-            let nodes = nodes.as_array().context("not a list")?.len();
-            ensure!(nodes == count + 1, "the cluster has {nodes} nodes");
-            Ok(measured)
-        })
+        run_fresh(scene, program, at_once, count, X25519_ONLY)
     })?;
     runs.rates(&format!("joins, {at_once} at a time"), None);
     let target = target.map(|ratio| ("stock", ratio));
@@ -97,16 +91,50 @@ pub(crate) fn compare(
     Ok(())
 }
 
-/// Joins `count` nodes without measuring.
-pub(crate) fn fill(server: &Server, count: usize) -> Result<()> {
-    run(server, 16, count).map(drop)
+/// Like [`compare`], but the clients let the manager choose among the classical groups.
+pub(crate) fn compare_classical(scene: &Scene, programs: &[Program], rounds: usize) -> Result<()> {
+    let (at_once, count, _) = CONCURRENT;
+    let runs = Comparison::run(programs, rounds, |program| {
+        run_fresh(scene, program, at_once, count, CLASSICAL)
+    })?;
+    let title = format!("joins by clients without the post-quantum group, {at_once} at a time");
+    runs.rates(&title, Some(("stock", 3.5)));
+    runs.costs(
+        "manager CPU time per join",
+        "µs",
+        None,
+        Measured::cpu_micros,
+    );
+    Ok(())
 }
 
-fn run(server: &Server, at_once: usize, count: usize) -> Result<Measured> {
+/// Joins `count` nodes without measuring.
+pub(crate) fn fill(server: &Server, count: usize) -> Result<()> {
+    run(server, 16, count, X25519_ONLY).map(drop)
+}
+
+/// Joins `count` nodes to a new cluster.
+fn run_fresh(
+    scene: &Scene,
+    program: Program,
+    at_once: usize,
+    count: usize,
+    groups: Groups,
+) -> Result<Measured> {
+    Server::with_fresh(scene, program, |server| {
+        let measured = run(server, at_once, count, groups)?;
+        let nodes = server.engine.get("/nodes")?;
+        let nodes = nodes.as_array().context("not a list")?.len();
+        ensure!(nodes == count + 1, "the cluster has {nodes} nodes");
+        Ok(measured)
+    })
+}
+
+fn run(server: &Server, at_once: usize, count: usize, groups: Groups) -> Result<Measured> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
-    let cluster = Rc::new(Cluster::of(server, &runtime)?);
+    let cluster = Rc::new(Cluster::of(server, &runtime, groups)?);
     let joiners = Joiner::many(count)?;
     let mut all = Vec::new();
     let measured = measure(&[server], || {
@@ -132,11 +160,15 @@ impl Joiner {
 }
 
 impl Cluster {
-    pub(crate) fn of(server: &Server, runtime: &Runtime) -> Result<Cluster> {
-        runtime.block_on(Cluster::fetch(server.remote(), server.worker_token()?))
+    pub(crate) fn of(server: &Server, runtime: &Runtime, groups: Groups) -> Result<Cluster> {
+        runtime.block_on(Cluster::fetch(
+            server.remote(),
+            server.worker_token()?,
+            groups,
+        ))
     }
 
-    async fn fetch(remote: String, token: String) -> Result<Cluster> {
+    async fn fetch(remote: String, token: String, groups: Groups) -> Result<Cluster> {
         let channel = ManagerChannel::dial(&remote, Credentials::FetchRoot).await?;
         let request = GetRootCaCertificateRequest {};
         let response = channel.ca().get_root_ca_certificate(request).await?;
@@ -144,7 +176,7 @@ impl Cluster {
         JoinToken::parse(&token)?.check_bundle(&pem)?;
         let trust = Arc::new(TrustBundle::from_pem(&pem, SystemClock.now())?);
         Ok(Cluster {
-            dialler: Dialler::new(remote.parse()?, Arc::clone(&trust))?,
+            dialler: Dialler::new(remote.parse()?, Arc::clone(&trust), groups)?,
             token,
             trust,
         })

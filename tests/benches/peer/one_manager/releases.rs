@@ -43,6 +43,7 @@ pub(crate) fn compare(scene: &Scene, name: &str, rounds: usize) -> Result<()> {
         "concurrent" => secrets::CONCURRENT.compare(scene, &programs, rounds),
         "large" => secrets::LARGE.compare(scene, &programs, rounds),
         "joins" => joins::compare(scene, &programs, rounds, joins::CONCURRENT),
+        "joins-classical" => joins::compare_classical(scene, &programs, rounds),
         "rotation" => fleet::rotation_cpu(scene, &builds, rounds),
         "memory" => memory(scene, &programs, rounds),
         "idle" => idle(scene, &programs, rounds),
