@@ -1,12 +1,13 @@
 //! A snapshot of the host's addresses and routes.
 
 use std::{
-    cmp::Reverse,
-    collections::BTreeMap,
+    io,
+    iter::successors,
     net::{IpAddr, Ipv4Addr, SocketAddr},
 };
 
 use if_addrs::IfAddr;
+use ipnet::{IpNet, Ipv4Net};
 use waxseal_net::{addresses::Stability, source_address};
 
 use super::{
@@ -14,6 +15,9 @@ use super::{
     interfaces::{self, Link},
     text::{DEFAULT_PORT, with_default_port},
 };
+
+/// The range for carrier-grade NAT (RFC 6598).
+const SHARED_RANGE: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(100, 64, 0, 0), 10);
 
 /// Everything about the host that the choice of addresses depends on.
 #[derive(Clone, Debug)]
@@ -33,8 +37,7 @@ pub(super) struct LocalAddress {
     /// Interface name, such as `eth0`.
     pub(super) interface: String,
     pub(super) address: IpAddr,
-    /// Length of the subnet's prefix, in bits.
-    pub(super) prefix: u8,
+    pub(super) subnet: IpNet,
     pub(super) link: Link,
     pub(super) stability: Stability,
 }
@@ -55,7 +58,9 @@ impl Host {
         managers: &[String],
     ) -> Result<Host, AddressError> {
         Ok(Host {
-            addresses: local_addresses()?,
+            addresses: local_addresses().map_err(|error| AddressError::Interfaces {
+                reason: error.to_string(),
+            })?,
             default_advertise: default_advertise.map(str::to_owned),
             toward_managers: source_toward(managers),
             route: |address| source_address(SocketAddr::new(address, DEFAULT_PORT)),
@@ -103,9 +108,9 @@ impl Host {
             self.find(*other)
                 .is_some_and(|it| it.stability == Stability::Stable)
         });
-        let prefix = Some(u32::from(temporary.prefix));
-        let closeness = |other: &IpAddr| Reverse(shared_bits(address, *other).min(prefix));
-        stable.into_iter().min_by_key(closeness).unwrap_or(address)
+        let mut subnets = successors(Some(temporary.subnet), IpNet::supernet);
+        let closest = subnets.find_map(|subnet| stable.iter().find(|it| subnet.contains(*it)));
+        closest.copied().unwrap_or(address)
     }
 
     /// Returns the entries that a node may choose from.
@@ -129,7 +134,7 @@ impl Host {
         let mut matches = self.addresses.iter().filter(|entry| {
             entry.link != Link::Engine
                 && is_reachable(&entry.address)
-                && shared_bits(address, entry.address) >= Some(entry.prefix.into())
+                && entry.subnet.contains(&address)
         });
         let interface = &matches.next()?.interface;
         (matches.all(|entry| entry.interface == *interface)).then_some(interface)
@@ -175,50 +180,32 @@ pub(crate) fn source_toward(managers: &[String]) -> Option<IpAddr> {
     managers.iter().find_map(source)
 }
 
-fn local_addresses() -> Result<Vec<LocalAddress>, AddressError> {
-    let interfaces = if_addrs::get_if_addrs().map_err(|error| AddressError::Interfaces {
-        reason: error.to_string(),
-    })?;
-    let links = waxseal_net::links::list().map(|all| interfaces::classify(&all));
-    let links = links.unwrap_or_else(|error| {
-        tracing::debug!(%error, "failed to read interface types from the kernel; classifying interfaces by name \
-             instead");
-        BTreeMap::new()
-    });
-    let link = |name: &str| match links.get(name) {
-        Some(link) => *link,
-        None if interfaces::is_docker_bridge(name) => Link::Engine,
-        None => Link::Virtual,
-    };
-    let unstable = waxseal_net::addresses::unstable().unwrap_or_else(|error| {
-        tracing::debug!(%error, "failed to list IPv6 addresses");
-        Vec::new()
-    });
-    Ok(interfaces
-        .into_iter()
-        .map(|interface| LocalAddress {
-            address: interface.ip(),
-            prefix: match &interface.addr {
-                IfAddr::V4(address) => address.prefixlen,
-                IfAddr::V6(address) => address.prefixlen,
+fn local_addresses() -> io::Result<Vec<LocalAddress>> {
+    let entries = if_addrs::get_if_addrs()?;
+    let links = interfaces::classify(&waxseal_net::links::list()?);
+    let unstable = waxseal_net::addresses::unstable()?;
+    let local_address = |entry: if_addrs::Interface| {
+        let address = entry.ip();
+        let prefix = match &entry.addr {
+            IfAddr::V4(address) => address.prefixlen,
+            IfAddr::V6(address) => address.prefixlen,
+        };
+        let unstable = unstable.iter().find(|(other, _)| address == *other);
+        Ok(LocalAddress {
+            address,
+            subnet: IpNet::new(address, prefix).map_err(io::Error::other)?,
+            link: match links.get(&entry.name) {
+                Some(link) => *link,
+                // The engine has just removed the bridge.
+                None if interfaces::is_docker_bridge(&entry.name) => Link::Engine,
+                // The name is an address's label, such as `eth0:1`.
+                None => Link::Virtual,
             },
-            link: link(&interface.name),
-            stability: (unstable
-                .iter()
-                .find(|(address, _)| interface.ip() == *address))
-            .map_or(Stability::Stable, |(_, stability)| *stability),
-            interface: interface.name,
+            stability: unstable.map_or(Stability::Stable, |(_, stability)| *stability),
+            interface: entry.name,
         })
-        .collect())
-}
-
-/// Returns the length of the common prefix, or `None` for addresses in different families.
-fn shared_bits(one: IpAddr, other: IpAddr) -> Option<u32> {
-    match (one, other) {
-        (IpAddr::V4(a), IpAddr::V4(b)) => Some((a.to_bits() ^ b.to_bits()).leading_zeros()),
-        (IpAddr::V6(a), IpAddr::V6(b)) => Some((a.to_bits() ^ b.to_bits()).leading_zeros()),
-        _ => None,
-    }
+    };
+    entries.into_iter().map(local_address).collect()
 }
 
 /// Returns the only candidate, if any. Fails if there are several, so that the operator chooses.
@@ -252,8 +239,7 @@ fn is_reachable(address: &IpAddr) -> bool {
 /// Returns true for the ranges that networks behind NAT use.
 pub(super) fn is_private(address: IpAddr) -> bool {
     match address {
-        // 100.64.0.0/10 is for carrier-grade NAT.
-        IpAddr::V4(address) => address.is_private() || address.to_bits() >> 22 == 0x191,
+        IpAddr::V4(address) => address.is_private() || SHARED_RANGE.contains(&address),
         IpAddr::V6(address) => address.is_unique_local(),
     }
 }

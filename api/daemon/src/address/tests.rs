@@ -1,5 +1,6 @@
 use std::{collections::BTreeSet, net::IpAddr};
 
+use ipnet::IpNet;
 use proptest::prelude::*;
 use waxseal_api::health::{fix, with_fix};
 use waxseal_api_types::addresses::AddressChange;
@@ -20,15 +21,16 @@ fn ip(text: &str) -> IpAddr {
 fn host(entries: &str) -> Host {
     let entry = |text: &str| {
         let (interface, address) = text.split_once('=').unwrap();
+        let own = ip(address.trim_start_matches(['~', '!']));
         LocalAddress {
             interface: interface.to_owned(),
-            address: ip(address.trim_start_matches(['~', '!'])),
+            address: own,
             stability: match &address[..1] {
                 "~" => Stability::Temporary,
                 "!" => Stability::Deprecated,
                 _ => Stability::Stable,
             },
-            prefix: if address.contains(':') { 64 } else { 24 },
+            subnet: IpNet::new(own, if own.is_ipv6() { 64 } else { 24 }).unwrap(),
             link: match interface {
                 "docker0" => Link::Engine,
                 "old0" => Link::Down,
