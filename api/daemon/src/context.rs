@@ -5,7 +5,7 @@ use std::sync::{Arc, Weak};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use waxseal_agent::{Executor, HostFacts, TaskIdentities};
-use waxseal_api::{ClusterError, DaemonInfo};
+use waxseal_api::DaemonInfo;
 use waxseal_ca::{Clock, LiveTls};
 use waxseal_engine::Gate;
 use waxseal_manager::ChangeFeed;
@@ -85,7 +85,8 @@ impl DaemonContext {
 
     /// Reads this host's addresses. `managers` has the addresses of the other managers.
     pub(crate) fn host(&self, managers: &[String]) -> Result<Host, AddressError> {
-        Host::read(self.config.default_advertise_addr.as_deref(), managers)
+        let default_advertise = self.config.default_advertise_addr.as_deref();
+        Host::read(default_advertise, self.gate.is_some(), managers)
     }
 
     /// Returns the addresses in `file`, as they apply to `host`.
@@ -95,17 +96,5 @@ impl DaemonContext {
             data_path: gate.stored_data_path(),
         });
         Addresses::load(file, &engine.unwrap_or_default(), host)
-    }
-
-    /// Rejects a data path address if this node has no engine to use it.
-    pub(crate) fn check_data_path(&self, asked: &str) -> Result<(), ClusterError> {
-        if !asked.is_empty() && self.gate.is_none() {
-            return Err(ClusterError::NotImplemented(
-                "--data-path-addr (DataPathAddr) applies to container traffic, but this node has \
-                 no Docker Engine: run `waxseal engine attach`, or omit the address"
-                    .to_owned(),
-            ));
-        }
-        Ok(())
     }
 }

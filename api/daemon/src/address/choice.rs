@@ -6,7 +6,7 @@ use waxseal_api_types::addresses::AddressChange;
 use waxseal_engine::EngineAddresses;
 
 use super::{
-    AddressError,
+    AddressError, Purpose,
     binding::{Binding, Place},
     host::{Host, is_private},
     text::{DEFAULT_PORT, split},
@@ -59,7 +59,7 @@ impl Setting {
     }
 
     /// Returns the binding unless it's a wildcard.
-    fn specific(&self) -> Option<&Binding> {
+    pub(super) fn specific(&self) -> Option<&Binding> {
         self.binding.iter().find(|it| !it.address.is_unspecified())
     }
 
@@ -93,6 +93,9 @@ impl Addresses {
         change: &AddressChange,
         host: &Host,
     ) -> Result<Addresses, AddressError> {
+        if !host.has_engine && change.data_path_addr.iter().any(|text| !text.is_empty()) {
+            return Err(AddressError::NoEngine);
+        }
         let mut new = self.clone();
         if let Some(text) = &change.listen_addr {
             new.listen.request(text);
@@ -168,35 +171,6 @@ impl Addresses {
         self.engine_advertises_private = self.is_external();
     }
 
-    /// Checks that a manager would listen on its advertised address, if the host has that address.
-    pub(crate) fn check_listens(&self) -> Result<(), AddressError> {
-        let Some((listen, advertise)) = self.listen.specific().zip(self.advertise.specific())
-        else {
-            return Ok(());
-        };
-        let is_local = !advertise.is_lost() && !advertise.may_be_translated();
-        if is_local && listen.address != advertise.address {
-            return Err(AddressError::NotListening {
-                advertise: SocketAddr::new(advertise.address, self.advertise.port),
-                listen: SocketAddr::new(listen.address, self.listen.port),
-            });
-        }
-        Ok(())
-    }
-
-    /// Checks that a manager would listen on its advertised port, unless that port is forwarded. For
-    /// a local address, the only evidence of forwarding is that `former` had the same two ports.
-    pub(crate) fn check_port(&self, former: Option<&Addresses>) -> Result<(), AddressError> {
-        let ports = |it: &Addresses| (it.listen.port, it.advertise.port);
-        let is_forwarded = self.is_external() || former.map(ports) == Some(ports(self));
-        match self.listen().zip(self.advertise()) {
-            Some((listen, advertise)) if !is_forwarded && listen.port() != advertise.port() => {
-                Err(AddressError::NotListening { advertise, listen })
-            }
-            _ => Ok(()),
-        }
-    }
-
     pub(crate) fn listen(&self) -> Option<SocketAddr> {
         self.listen.socket()
     }
@@ -214,10 +188,10 @@ impl Addresses {
     /// advertise its listen address by default.
     pub(crate) fn promoted(&self, host: &Host) -> Result<Addresses, AddressError> {
         let mut new = self.clone();
-        if self.check_listens().is_err() && self.advertise.requested.is_empty() {
+        if self.check(Purpose::NewManager).is_err() && self.advertise.requested.is_empty() {
             new.choose_advertise(host)?;
         }
-        new.check_listens()?;
+        new.check(Purpose::NewManager)?;
         Ok(new.follow(host))
     }
 
@@ -235,12 +209,6 @@ impl Addresses {
             listen: other.listen.clone(),
             ..self.clone()
         }
-    }
-
-    /// Returns true if the listen address is a wildcard, or the host has it.
-    pub(crate) fn has_listen_address(&self) -> bool {
-        let is_present = |binding: &Binding| matches!(binding.place, Place::Present(_));
-        self.listen.specific().is_none_or(is_present)
     }
 
     /// Returns the addresses for this node's manager, or `None` if one of them isn't known yet.

@@ -25,6 +25,8 @@ pub(crate) struct Host {
     pub(super) addresses: Vec<LocalAddress>,
     /// The daemon's `--swarm-default-advertise-addr`.
     pub(super) default_advertise: Option<String>,
+    /// True if a Docker Engine is attached. Only an engine uses the data path address.
+    pub(super) has_engine: bool,
     /// The local address that routes to the other managers.
     pub(super) toward_managers: Option<IpAddr>,
     /// Returns the local address that routes to an address.
@@ -55,6 +57,7 @@ impl Host {
     /// Returns [`AddressError::Interfaces`] if the addresses can't be listed.
     pub(crate) fn read(
         default_advertise: Option<&str>,
+        has_engine: bool,
         managers: &[String],
     ) -> Result<Host, AddressError> {
         Ok(Host {
@@ -62,6 +65,7 @@ impl Host {
                 reason: error.to_string(),
             })?,
             default_advertise: default_advertise.map(str::to_owned),
+            has_engine,
             toward_managers: source_toward(managers),
             route: |address| source_address(SocketAddr::new(address, DEFAULT_PORT)),
         })
@@ -84,6 +88,7 @@ impl Host {
         Host {
             addresses: Vec::new(),
             default_advertise: None,
+            has_engine: false,
             toward_managers: None,
             route: |_| None,
         }

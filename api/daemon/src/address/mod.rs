@@ -4,6 +4,7 @@
 //! host only through a [`Host`].
 
 mod binding;
+mod check;
 mod choice;
 mod describe;
 mod host;
@@ -20,6 +21,7 @@ use waxseal_api::{ClusterError, health::fix};
 use waxseal_cluster::problem::Obstacle;
 
 pub(crate) use self::{
+    check::Purpose,
     choice::{Addresses, ManagerAddresses},
     host::{Host, source_toward},
     stored::OlderEngine,
@@ -72,6 +74,16 @@ pub(crate) enum AddressError {
         advertise: SocketAddr,
         listen: SocketAddr,
     },
+    #[error(
+        "cannot listen on {listen}: this host doesn't have that address; nothing was changed, so \
+         choose another address with --listen-addr"
+    )]
+    ListenNotLocal { listen: SocketAddr },
+    #[error(
+        "--data-path-addr (DataPathAddr) applies to container traffic, but this node has no Docker \
+         Engine: run `waxseal engine attach`, or omit the address"
+    )]
+    NoEngine,
     #[error("cannot list local addresses: {reason}")]
     Interfaces { reason: String },
 }
@@ -92,6 +104,7 @@ impl From<AddressError> for ClusterError {
     fn from(error: AddressError) -> ClusterError {
         match error {
             AddressError::Interfaces { .. } => ClusterError::Internal(error.to_string()),
+            AddressError::NoEngine => ClusterError::NotImplemented(error.to_string()),
             AddressError::NotListening { .. } => ClusterError::InvalidArgument(error.to_string())
                 .hint(fix(&error.obstacle().in_promotion())),
             _ => ClusterError::InvalidArgument(error.to_string()),

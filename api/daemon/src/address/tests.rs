@@ -43,6 +43,7 @@ fn host(entries: &str) -> Host {
     let entries = entries.split_whitespace().chain(["lo=127.0.0.1"]);
     Host {
         addresses: entries.map(entry).collect(),
+        has_engine: true,
         ..Host::empty()
     }
 }
@@ -121,7 +122,7 @@ fn a_manager_must_listen_on_a_local_address_that_it_advertises() {
     let check = |listen, advertise| {
         let addresses = Addresses::new(listen, advertise, "", &here).unwrap();
         addresses
-            .check_listens()
+            .check(Purpose::NewManager)
             .map_err(|error| fix(&error.obstacle().in_promotion()))
     };
     for listen in ["eth0", "127.0.0.1"] {
@@ -132,10 +133,54 @@ fn a_manager_must_listen_on_a_local_address_that_it_advertises() {
         assert_eq!(check("eth0", advertise), Ok(()), "{advertise}");
     }
     assert_eq!(check(ANY, "eth1"), Ok(()));
+}
+
+#[test]
+fn a_data_path_address_needs_an_engine() {
+    let mut here = host("eth0=10.0.0.1");
+    let chosen = Addresses::new(ANY, "", "eth0", &here).unwrap();
+    here.has_engine = false;
+    let rejected = Addresses::new(ANY, "", "eth0", &here);
+    assert_eq!(rejected, Err(AddressError::NoEngine));
+    // A node whose engine was detached keeps the address.
+    assert!(chosen.promoted(&here).is_ok());
+    assert!(chosen.change(&change(None, Some("eth0")), &here).is_ok());
+}
+
+#[test]
+fn only_a_restore_rejects_another_local_port_for_a_new_manager() {
+    let here = host("eth0=10.0.0.1");
     let at = |advertise| Addresses::new(ANY, advertise, "", &here).unwrap();
-    assert!(at("eth0:7000").check_port(Some(&at("eth0"))).is_err());
-    assert_eq!(at("eth0:7000").check_port(Some(&at("eth1:7000"))), Ok(()));
-    assert_eq!(at("203.0.113.1:7000").check_port(None), Ok(()));
+    assert!(at("eth0:7000").check(Purpose::Restore).is_err());
+    assert_eq!(at("eth0:7000").check(Purpose::NewManager), Ok(()));
+    assert_eq!(at("203.0.113.1:7000").check(Purpose::Restore), Ok(()));
+}
+
+#[test]
+fn a_change_is_checked_only_for_the_addresses_that_it_names() {
+    let here = host("eth0=10.0.0.1 eth1=10.1.0.1");
+    // The old listen and advertised addresses, the new ones, and whether a manager and a worker
+    // accept them.
+    for (old, (listen, advertise), expected) in [
+        ((ANY, "eth0"), (Some("10.9.9.9"), None), [false, false]),
+        ((ANY, "eth0"), (Some("eth1"), None), [false, true]),
+        ((ANY, "eth0"), (None, Some("eth0:7000")), [false, true]),
+        ((ANY, "eth1:7000"), (None, Some("eth0:7000")), [true, true]),
+        ((ANY, "eth0"), (None, Some("203.0.113.1:7")), [true, true]),
+        (("eth1", "eth0"), (None, None), [true, true]),
+        (("10.9.9.9", ""), (None, Some("203.0.113.1")), [true, true]),
+    ] {
+        let old = &Addresses::new(old.0, old.1, "", &here).unwrap();
+        let change = &change(listen, advertise);
+        let new = old.change(change, &here).unwrap();
+        let purposes = [true, false].map(|is_manager| Purpose::Change {
+            old,
+            change,
+            is_manager,
+        });
+        let accepted = purposes.map(|purpose| new.check(purpose).is_ok());
+        assert_eq!(accepted, expected, "{}", in_use(&new));
+    }
 }
 
 #[test]
@@ -396,6 +441,30 @@ fn pool_host(has: &BTreeSet<usize>) -> Host {
 }
 
 proptest! {
+    #[test]
+    fn only_a_manager_that_traffic_can_reach_is_accepted(
+        listen in prop::sample::select(&["0.0.0.0", "10.0.0.1", "10.1.0.1", "127.0.0.1"][..]),
+        advertise in prop::sample::select(&["10.0.0.1", "10.1.0.1", "203.0.113.1"][..]),
+        ports in [2377..2379, 2377..2379],
+    ) {
+        let is_nat = advertise == "203.0.113.1";
+        let has_address = is_nat || ["0.0.0.0", advertise].contains(&listen);
+        let has_port = is_nat || ports[0] == ports[1];
+        let listen = format!("{listen}:{}", ports[0]);
+        let advertise = format!("{advertise}:{}", ports[1]);
+        let here = host("eth0=10.0.0.1 eth1=10.1.0.1");
+        let new = Addresses::new(&listen, &advertise, "", &here).unwrap();
+        prop_assert_eq!(new.check(Purpose::NewManager).is_ok(), has_address);
+        prop_assert_eq!(new.promoted(&here).is_ok(), has_address);
+        prop_assert_eq!(new.check(Purpose::Restore).is_ok(), has_address && has_port);
+        let moved = Purpose::Change {
+            old: &Addresses::new(ANY, "eth0", "", &here).unwrap(),
+            change: &change(Some(&listen), Some(&advertise)),
+            is_manager: true,
+        };
+        prop_assert_eq!(new.check(moved).is_ok(), has_address && has_port);
+    }
+
     /// Compares the choice with a model that knows only the first three entries of the pool, which
     /// are the usable addresses on the chosen network.
     #[test]

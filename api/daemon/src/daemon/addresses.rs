@@ -1,6 +1,6 @@
 //! Shows and changes this node's addresses: `waxseal node address` and `--force-new-cluster`.
 
-use std::{fmt::Display, net::SocketAddr, sync::Arc, time::Duration};
+use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use tokio::time::{Instant, sleep};
 use waxseal_api::{ClusterError, InitRequest};
@@ -9,7 +9,7 @@ use waxseal_cluster::{State, chain_text, objects::Takeover};
 use waxseal_manager::Leader;
 
 use crate::{
-    address::{Addresses, Host, host_of},
+    address::{Addresses, Host, Purpose, host_of},
     daemon::{Control, Daemon, status::view::View},
     error::internal,
     member::{Member, local_manager::LocalManager},
@@ -178,23 +178,13 @@ impl Daemon {
         change: &AddressChange,
         host: &Host,
     ) -> Result<Addresses, ClusterError> {
-        let context = &self.context;
-        context.check_data_path(change.data_path_addr.as_deref().unwrap_or_default())?;
         let new = old.change(change, host)?;
-        // With `ip_nonlocal_bind`, the kernel would accept any address.
-        if let Some(address) = new.listen().filter(|_| change.listen_addr.is_some())
-            && !new.has_listen_address()
-        {
-            return Err(cannot_listen(
-                address,
-                "this host doesn't have that address",
-            ));
-        }
-        let is_manager = context.storage.node_file().map_err(internal)?.manager;
-        if is_manager && (change.listen_addr.is_some() || change.advertise_addr.is_some()) {
-            new.check_listens()?;
-            new.check_port(Some(old))?;
-        }
+        let is_manager = self.context.storage.node_file().map_err(internal)?.manager;
+        new.check(Purpose::Change {
+            old,
+            change,
+            is_manager,
+        })?;
         if is_manager || change.listen_addr.is_some() {
             // A worker doesn't open the port, and a running manager may have it already.
             let held = self.view().manager().and_then(|manager| manager.address());
@@ -209,7 +199,12 @@ impl Daemon {
                 0
             };
             let listening = waxseal_wire::listen(SocketAddr::new(address.ip(), port));
-            listening.map_err(|error| cannot_listen(address, error))?;
+            listening.map_err(|error| {
+                ClusterError::InvalidArgument(format!(
+                    "cannot listen on {address}: {error}; nothing was changed, so choose another \
+                     address with --listen-addr"
+                ))
+            })?;
         }
         Ok(new)
     }
@@ -223,13 +218,6 @@ pub(super) fn forced_change(request: &InitRequest) -> AddressChange {
         advertise_addr: given(&request.advertise_addr, ""),
         data_path_addr: given(&request.data_path_addr, ""),
     }
-}
-
-fn cannot_listen(address: SocketAddr, error: impl Display) -> ClusterError {
-    ClusterError::InvalidArgument(format!(
-        "cannot listen on {address}: {error}; nothing was changed, so choose another address with \
-         --listen-addr"
-    ))
 }
 
 /// Saves the new addresses, and restarts this node's manager if it has one. If the cluster had a

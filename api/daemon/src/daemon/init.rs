@@ -24,7 +24,7 @@ use waxseal_manager::{NewCluster, Start, StartError};
 use zeroize::Zeroize;
 
 use crate::{
-    address::{AddressError, Addresses},
+    address::{AddressError, Addresses, Purpose},
     context::DaemonContext,
     error::{AnyError, MemberError, internal},
     files::{
@@ -62,14 +62,13 @@ pub(crate) fn plan(
     context: &DaemonContext,
     request: InitRequest,
 ) -> Result<InitPlan, ClusterError> {
-    context.check_data_path(&request.data_path_addr)?;
     let addresses = Addresses::new(
         &request.listen_addr,
         &request.advertise_addr,
         &request.data_path_addr,
         &context.host(&[])?,
     )?;
-    addresses.check_listens()?;
+    addresses.check(Purpose::NewManager)?;
     Ok(InitPlan { addresses, request })
 }
 

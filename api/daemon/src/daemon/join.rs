@@ -16,7 +16,7 @@ use waxseal_ca::{LiveTls, NodeCredentials, Role, TrustBundle};
 use waxseal_cluster::chain_text;
 
 use crate::{
-    address::{AddressError, Addresses, Host, source_toward, with_default_port},
+    address::{AddressError, Addresses, Host, Purpose, source_toward, with_default_port},
     context::DaemonContext,
     daemon::{Control, Daemon, leave::undo_join, status::view::View},
     error::{MemberError, internal},
@@ -192,7 +192,6 @@ async fn begin(
         return Err(ClusterError::InvalidArgument(NO_TOKEN.to_owned())
             .because(ErrorReason::JoinTokenInvalid));
     }
-    context.check_data_path(&request.data_path_addr)?;
     let remotes: Vec<String> = request
         .remote_addrs
         .iter()
@@ -250,7 +249,7 @@ impl WrittenJoin {
         // 1. Prepare the state that only managers have.
         let (mut raft, mut unlock) = (None, UnlockState::default());
         if is_manager {
-            addresses.check_listens()?;
+            addresses.check(Purpose::NewManager)?;
             let remotes: Vec<_> = managers.into_iter().map(|known| known.address).collect();
             let tls = LiveTls::new(Arc::clone(&trust), None, Arc::clone(&context.clock));
             let fetched = fetch_unlock_key(&remotes, &tls, &trust, &credentials).await;

@@ -36,7 +36,7 @@ use waxseal_cluster::{
 use waxseal_manager::Manager;
 
 use crate::{
-    address::Addresses,
+    address::{Addresses, Purpose},
     context::DaemonContext,
     daemon::{
         join::cancel_join,
@@ -273,17 +273,13 @@ impl Daemon {
             return Err(ClusterError::AlreadyInSwarm);
         }
         self.ensure_no_cluster_state()?;
-        let data_path = match &request.source {
-            RestoreSource::Backup { .. } => "",
-            RestoreSource::Stock(manager) => &manager.data_path_addr,
+        let (purpose, data_path) = match &request.source {
+            RestoreSource::Backup { .. } => (Purpose::Restore, ""),
+            RestoreSource::Stock(manager) => (Purpose::NewManager, manager.data_path_addr.as_str()),
         };
-        self.context.check_data_path(data_path)?;
         let (listen, advertise) = (&request.listen_addr, &request.advertise_addr);
         let addresses = Addresses::new(listen, advertise, data_path, &self.context.host(&[])?)?;
-        addresses.check_listens()?;
-        if matches!(request.source, RestoreSource::Backup { .. }) {
-            addresses.check_port(None)?;
-        }
+        addresses.check(purpose)?;
         Ok(addresses)
     }
 
