@@ -1,10 +1,10 @@
 //! Classifies what has happened to a task. Updates, rollouts, and findings all use this result.
 
-use time::Duration;
+use time::{Duration, OffsetDateTime};
 
 use super::{
-    task::{exited_on_its_own, status_time},
-    times::{clamped_duration, opt_date_time},
+    task::{exited_on_its_own, running_since, status_time},
+    times::clamped_duration,
 };
 use crate::{
     objects::{ExitHealth, HealthConfig, Task, TaskState, restart_policy::Condition},
@@ -71,7 +71,7 @@ pub fn task_error(task: &Task) -> &str {
         (Outcome::Unhealthy { .. }, error) if error.is_empty() || task.variables.is_empty() => {
             "its container became unhealthy"
         }
-        (_, "") if observed_state(task) == TaskState::Complete => "its program exited with 0",
+        (_, "") if exited_with_0(task) => "its program exited with 0",
         (_, "") => "the node gave no reason",
         (_, error) => error.trim_start_matches("task: "),
     }
@@ -98,7 +98,12 @@ pub(super) fn exit_health(task: &Task) -> ExitHealth {
 
 /// Returns how long a task that has ended was running.
 pub(super) fn run_time(task: &Task) -> Duration {
-    let times = status_time(task).zip(opt_date_time(task.running_since.as_ref()));
+    run_time_until(task, status_time(task))
+}
+
+/// Returns how long a task had been running at a time, or zero if it never ran.
+pub(super) fn run_time_until(task: &Task, end: Option<OffsetDateTime>) -> Duration {
+    let times = end.zip(running_since(task));
     times.map_or(Duration::ZERO, |(end, start)| end - start)
 }
 
@@ -123,6 +128,17 @@ pub(super) fn declared_check_time(task: &Task) -> Duration {
 /// Returns true if a task has a health check, and its engine doesn't report whether that ended it.
 pub fn may_have_been_unhealthy(task: &Task) -> bool {
     exit_health(task) == ExitHealth::Unknown && !declared_check_time(task).is_zero()
+}
+
+/// Unlike [`Outcome::Completed`], this includes a program that exited with 0 because its container
+/// was stopped or became unhealthy.
+pub(super) fn exited_with_0(task: &Task) -> bool {
+    observed_state(task) == TaskState::Complete
+}
+
+/// Returns true if a task exited with 0, and its program wasn't meant to keep running.
+pub(super) fn has_finished_work(task: &Task) -> bool {
+    exited_with_0(task) && !has_failed(task)
 }
 
 /// An exit with 0 is a failure too if the program was meant to keep running. Many servers exit with

@@ -22,7 +22,7 @@ use crate::{
     observed_state,
     plan::{
         Place,
-        outcome::has_failed,
+        outcome::has_finished_work,
         task::{created_at, exited_on_its_own, status_time},
         times::after,
         versions,
@@ -124,7 +124,7 @@ fn is_restored(rollout: &Rollout<'_>, slot: &SlotState<'_>) -> bool {
         }
         SlotState::Due { .. } | SlotState::Held { .. } => return false,
     };
-    let is_down = has_failed(last) || observed_state(last) != TaskState::Complete;
+    let is_down = !has_finished_work(last);
     rollout.is_rollback && created_at(last) < rollout.started_at && (is_outdated || is_down)
 }
 

@@ -12,8 +12,8 @@ use super::{
     is_current,
     orchestrator::{has_ended, is_eligible},
     outcome::{
-        Outcome, declared_check_time, has_failed, outcome, recovery_time, restart_delay, run_time,
-        was_interrupted,
+        Outcome, declared_check_time, exited_with_0, has_failed, outcome, recovery_time,
+        restart_delay, run_time, was_interrupted,
     },
     scheduler::{
         obstacle::{Obstacle, lacks_node, obstacle},
@@ -205,7 +205,7 @@ pub fn has_only_finished(state: &State, service: &Service) -> bool {
     let mut new = (slots.values().flatten()).filter(|task| Some(created_at(task)) >= started_at);
     let mut newest = slots.values().filter_map(|tasks| tasks.last());
     !new.any(|task| has_failed(task))
-        && newest.any(|task| observed_state(task) == TaskState::Complete)
+        && newest.any(|task| exited_with_0(task))
         && is_fully_updated(state, service)
 }
 
@@ -280,10 +280,8 @@ fn slot_cause<'a>(
     now: OffsetDateTime,
 ) -> Option<ShortfallCause<'a>> {
     let newest = *tasks.last()?;
-    let has_completed = |task: &&Task| {
-        observed_state(task) == TaskState::Complete
-            && !matches!(outcome(task), Outcome::Unhealthy { .. })
-    };
+    let has_completed =
+        |task: &&Task| exited_with_0(task) && !matches!(outcome(task), Outcome::Unhealthy { .. });
     if is_job(service) && tasks.iter().any(has_completed) {
         return None;
     }

@@ -15,7 +15,7 @@ use crate::{
     },
     observed_state,
     plan::{
-        outcome::{Outcome, exit_health, outcome},
+        outcome::{Outcome, exit_health, exited_with_0, outcome},
         task::{created_at, status_time},
         times::{clamped_duration, opt_date_time},
     },
@@ -138,7 +138,7 @@ impl Attempt<'_> {
     /// Returns true if a task that exited with 0 was expected to keep running.
     pub(super) fn has_quit(&self) -> bool {
         let (view, task, is_safe) = (self.view, self.task, self.version.is_safe());
-        if observed_state(task) != TaskState::Complete || is_job(view.service) {
+        if !exited_with_0(task) || is_job(view.service) {
             return false;
         }
         if always_restarts(task) {

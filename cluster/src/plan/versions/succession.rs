@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use time::{Duration, OffsetDateTime};
+use time::OffsetDateTime;
 
 use super::{
     Attempt, DeliveryState, ServiceView,
@@ -22,7 +22,7 @@ use crate::{
     },
     observed_state,
     plan::{
-        outcome::{Outcome, exit_health, outcome, recovery_time},
+        outcome::{Outcome, exit_health, outcome, recovery_time, run_time_until},
         task::{exited_on_its_own, running_since, status_time},
     },
     versions::objects_of,
@@ -179,10 +179,6 @@ pub(crate) fn is_excused(state: &State, service: &Service, failed: &Task) -> boo
             || view.attempts(failed).any(is_inconclusive))
 }
 
-fn run_time(task: &Task, at: Option<OffsetDateTime>) -> Duration {
-    (at.zip(running_since(task))).map_or(Duration::ZERO, |(at, since)| at - since)
-}
-
 impl ServiceView<'_> {
     /// Returns the failures that preceded a task, unless it had recovered by this time: it had run
     /// for a monitoring period or for clearly longer than the failed tasks, or it was the first to
@@ -190,7 +186,7 @@ impl ServiceView<'_> {
     pub(super) fn streak(&self, task: &Task, at: Option<OffsetDateTime>) -> Option<FailureStreak> {
         let streak = task.contents().failures?;
         let needed = recovery_time(streak.longest_run(), has_health_check(self.state, task));
-        (run_time(task, at) < needed.min(self.period(task, true, true))).then_some(streak)
+        (run_time_until(task, at) < needed.min(self.period(task, true, true))).then_some(streak)
     }
 
     /// Returns the failures that a task's successor inherits. They include the task's own failure if
@@ -206,7 +202,7 @@ impl ServiceView<'_> {
         } else {
             now
         };
-        let (outcome, run) = (outcome(task), run_time(task, ended));
+        let (outcome, run) = (outcome(task), run_time_until(task, ended));
         let earlier = task.contents().failures;
         let is_repeated = earlier.is_some() || recent_exit(task, ended) > Some(TaskState::New);
         let explains = |attempt: Attempt<'_>| {

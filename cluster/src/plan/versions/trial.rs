@@ -25,7 +25,7 @@ use crate::{
     observed_state,
     plan::{
         orchestrator::tasks_awaiting_restart,
-        outcome::{Outcome, outcome},
+        outcome::{Outcome, exited_with_0, outcome},
         scheduler::obstacle::{Obstacle, lacks_node, obstacle},
         task::{created_at, status_time},
         times::{after, opt_date_time},
@@ -284,10 +284,10 @@ impl<'a> ServiceView<'a> {
             let attempt = self.attempt(task, object);
             let is_untried = held_version(task, object.id) != self.choice(object).new
                 || attempt.is_some_and(|attempt| attempt.evidence() == Evidence::Deferred);
-            let has_failed = observed_state(task) != TaskState::Complete
+            let needs_other_data = !exited_with_0(task)
                 || attempt.is_some_and(|attempt| attempt.has_quit() && attempt.ended_unread())
                 || held_versions(self.state, task).any(|(_, it)| it.is_rejected());
-            self.uses(object) && (status_time(task) < retried_at || is_untried && has_failed)
+            self.uses(object) && (status_time(task) < retried_at || is_untried && needs_other_data)
         });
         tasks
     }
@@ -351,7 +351,7 @@ impl<'a> ServiceView<'a> {
         let is_running = trying.iter().any(|task| {
             let repeats = task.contents().predecessor_exit() == TaskState::Complete;
             observed_state(task) == TaskState::Running
-                || !(observed_state(task) == TaskState::Complete || repeats || is_job(self.service))
+                || !(exited_with_0(task) || repeats || is_job(self.service))
         });
         if chosen.is_empty()
             && trial.waiting.is_empty()
