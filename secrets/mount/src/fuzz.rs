@@ -2,7 +2,7 @@
 
 use std::{io, path::PathBuf};
 
-use crate::{change::mount_table::MountTable, view::hide::cgroup_mount};
+use crate::{mount_table::MountTable, view::hide::cgroup_mount};
 
 /// Returns the paths of the visible mounts in a `mountinfo` file.
 pub fn visible_mounts(mountinfo: &[u8]) -> io::Result<Vec<PathBuf>> {

@@ -13,6 +13,7 @@ mod error;
 mod files;
 #[doc(hidden)]
 pub mod fuzz;
+mod mount_table;
 mod process;
 mod syscalls;
 mod view;

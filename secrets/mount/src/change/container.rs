@@ -17,9 +17,9 @@ use rustix::mount::{MountFlags, mount_remount};
 
 use super::NewContent;
 use super::error::{ChangeError, step};
-use super::mount_table::{Mount, MountTable};
 use super::namespace::Namespace;
 use super::own_file::VerifiedFile;
+use crate::mount_table::{Mount, MountTable};
 use crate::process::processes;
 
 /// Suffix of the path where an engine mounts the tmpfs.

@@ -6,12 +6,12 @@ use std::path::{Path, PathBuf};
 
 use super::error::{ChangeError, step};
 use super::inotify::{Access, FileWatch};
-use super::mount_table::MountTable;
 use super::namespace::Namespace;
 use super::own_file::VerifiedFile;
 use super::reads::ReadTracker;
 use crate::error::MountError;
 use crate::files::files_tmpfs::{FilesTmpfs, TmpfsFile};
+use crate::mount_table::MountTable;
 use crate::syscalls;
 
 /// The file's name in its own tmpfs. A restarted daemon uses it to recognize the mount.

@@ -17,7 +17,6 @@ mod cover;
 mod error;
 mod inotify;
 mod lease;
-pub(crate) mod mount_table;
 mod namespace;
 mod native;
 mod own_file;

@@ -16,7 +16,7 @@ use rustix::mount::{MountPropagationFlags, UnmountFlags, mount_change, unmount};
 use rustix::thread::{LinkNameSpaceType, UnshareFlags, move_into_link_name_space, unshare_unsafe};
 
 use super::error::{ChangeError, step};
-use super::mount_table::MountTable;
+use crate::mount_table::MountTable;
 use crate::process::running_process::RunningProcess;
 
 /// Maximum attempts at a cache-only path lookup, which can fail during any mount on the host.

@@ -13,10 +13,10 @@ use rustix::mount::{
 
 use super::NewContent;
 use super::error::{ChangeError, step};
-use super::mount_table::{Mount, MountTable};
 use super::namespace::Namespace;
 use super::own_file::VerifiedFile;
 use crate::files::files_tmpfs::{MAX_FILES, tmpfs_size_for};
+use crate::mount_table::{Mount, MountTable};
 use crate::syscalls;
 
 pub(super) struct NativeTmpfs {

@@ -20,9 +20,9 @@ use rustix::fs::{CWD, Mode, OFlags, StatVfsMountFlags, fstat, fstatvfs, openat};
 
 use super::container::ENGINE_DIRECTORY;
 use super::inotify::lock;
-use super::mount_table::MountTable;
 use super::own_file::VerifiedFile;
 use crate::files::locked_pages::Mapping;
+use crate::mount_table::MountTable;
 
 /// By device and inode number. A mapping keeps its file system alive, so the numbers aren't reused.
 static FILES: Mutex<Files> = Mutex::new(BTreeMap::new());

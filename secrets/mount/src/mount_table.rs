@@ -23,15 +23,15 @@ const MAX_PATH_BYTES: usize = 4096;
 pub(crate) struct Mount {
     id: u64,
     parent: u64,
-    pub(super) device: u64,
+    pub(crate) device: u64,
     /// The directory or file within the file system that forms the root of this mount.
-    pub(super) root: PathBuf,
+    pub(crate) root: PathBuf,
     pub(crate) path: PathBuf,
-    pub(super) is_tmpfs: bool,
+    pub(crate) is_tmpfs: bool,
     /// True for a tmpfs that Waxseal created, as identified by its source name.
-    pub(super) is_ours: bool,
+    pub(crate) is_ours: bool,
     /// True if the kernel keeps the file system's pages out of swap.
-    pub(super) noswap: bool,
+    pub(crate) noswap: bool,
 }
 
 pub(crate) struct MountTable(Vec<Mount>);
@@ -45,7 +45,7 @@ impl MountTable {
     }
 
     /// Returns all mounts, including hidden ones.
-    pub(super) fn all(&self) -> impl Iterator<Item = &Mount> {
+    pub(crate) fn all(&self) -> impl Iterator<Item = &Mount> {
         self.0.iter()
     }
 
