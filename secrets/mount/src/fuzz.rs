@@ -2,7 +2,7 @@
 
 use std::{io, path::PathBuf};
 
-use crate::{mount_table::MountTable, view::hide::cgroup_mount};
+use crate::mount_table::MountTable;
 
 /// Returns the paths of the visible mounts in a `mountinfo` file.
 pub fn visible_mounts(mountinfo: &[u8]) -> io::Result<Vec<PathBuf>> {
@@ -13,6 +13,7 @@ pub fn visible_mounts(mountinfo: &[u8]) -> io::Result<Vec<PathBuf>> {
 
 /// Returns the paths of the cgroup mounts in a `mountinfo` file.
 pub fn cgroup_mounts(mountinfo: &[u8]) -> Vec<PathBuf> {
-    let lines = mountinfo.split(|byte| *byte == b'\n');
-    lines.filter_map(cgroup_mount).collect()
+    let table = MountTable::parse(mountinfo);
+    let cgroups = table.all().filter(|mount| mount.is_cgroup());
+    cgroups.map(|mount| mount.path.clone()).collect()
 }

@@ -30,6 +30,7 @@ pub use files::memory_file::{MemoryFile, read_memory_file};
 pub use files::ramfs;
 pub use files::selinux;
 pub use files::task_file::TaskFile;
+pub use mount_table::{Mount, MountTable};
 pub use process::capabilities::{CapError, CapSet};
 pub use process::namespaces::{UserNamespace, isolate, set_hostname};
 pub use process::running_process::RunningProcess;

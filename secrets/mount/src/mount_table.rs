@@ -5,6 +5,7 @@
 
 use std::collections::HashMap;
 use std::ffi::OsString;
+use std::fs;
 use std::io::{self, Read};
 use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
@@ -19,33 +20,71 @@ const MAX_STACKED: usize = 64;
 /// directory, and the time to follow a path grows with the square of its length.
 const MAX_PATH_BYTES: usize = 4096;
 
-#[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Mount {
+/// One line of a mount table.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Mount {
     id: u64,
     parent: u64,
     pub(crate) device: u64,
     /// The directory or file within the file system that forms the root of this mount.
-    pub(crate) root: PathBuf,
-    pub(crate) path: PathBuf,
-    pub(crate) is_tmpfs: bool,
+    pub root: PathBuf,
+    /// The mount point.
+    pub path: PathBuf,
+    /// The file system's type, such as `ext4` or `cgroup2`.
+    pub file_system: String,
+    /// The mount's options and then the file system's, separated by commas.
+    options: Vec<u8>,
     /// True for a tmpfs that Waxseal created, as identified by its source name.
     pub(crate) is_ours: bool,
-    /// True if the kernel keeps the file system's pages out of swap.
-    pub(crate) noswap: bool,
 }
 
-pub(crate) struct MountTable(Vec<Mount>);
+impl Mount {
+    /// Returns true if the mount or its file system has an option, such as `ro` or `noswap`.
+    pub fn has_option(&self, name: &str) -> bool {
+        let mut options = self.options.split(|byte| *byte == b',');
+        options.any(|option| option == name.as_bytes())
+    }
+
+    pub(crate) fn is_tmpfs(&self) -> bool {
+        self.file_system == "tmpfs"
+    }
+
+    pub(crate) fn is_cgroup(&self) -> bool {
+        matches!(self.file_system.as_str(), "cgroup" | "cgroup2")
+    }
+}
+
+/// The mounts of one namespace, in the kernel's order.
+#[derive(Debug, Default)]
+pub struct MountTable(Vec<Mount>);
 
 impl MountTable {
+    /// The file that lists this process's mounts.
+    pub(crate) const OWN_PATH: &str = "/proc/self/mountinfo";
+
+    /// Reads all of this process's mounts.
+    ///
+    /// # Errors
+    /// Fails if `/proc` can't be read.
+    pub fn own() -> io::Result<Self> {
+        Ok(Self::parse(&fs::read(Self::OWN_PATH)?))
+    }
+
+    /// Reads another process's mounts. The size is limited, because a task controls its table.
     pub(crate) fn read(mountinfo: impl Read) -> io::Result<Self> {
         let mut text = Vec::new();
         mountinfo.take(MAX_TABLE_BYTES).read_to_end(&mut text)?;
-        let lines = text.split(|byte| *byte == b'\n');
-        Ok(Self(lines.filter_map(parse_line).collect()))
+        Ok(Self::parse(&text))
+    }
+
+    /// Parses the format in proc_pid_mountinfo(5), and skips malformed lines.
+    pub fn parse(mountinfo: &[u8]) -> Self {
+        let lines = mountinfo.split(|byte| *byte == b'\n');
+        Self(lines.filter_map(parse_line).collect())
     }
 
     /// Returns all mounts, including hidden ones.
-    pub(crate) fn all(&self) -> impl Iterator<Item = &Mount> {
+    pub fn all(&self) -> impl Iterator<Item = &Mount> {
         self.0.iter()
     }
 
@@ -86,10 +125,11 @@ fn parse_line(line: &[u8]) -> Option<Mount> {
     let (major, minor) = text()?.split_once(':')?;
     let device = rustix::fs::makedev(major.parse().ok()?, minor.parse().ok()?);
     let (root, path) = (unescaped(fields.next()?), unescaped(fields.next()?));
+    let mount_options = fields.next()?;
     let mut rest = fields.skip_while(|field| *field != b"-").skip(1);
-    let is_tmpfs = rest.next()? == b"tmpfs";
-    let is_ours = rest.next()? == syscalls::SOURCE.as_bytes() && is_tmpfs;
-    let mut options = rest.next()?.split(|byte| *byte == b',');
+    let file_system = String::from_utf8_lossy(rest.next()?).into_owned();
+    let is_ours = rest.next()? == syscalls::SOURCE.as_bytes() && file_system == "tmpfs";
+    let options = [mount_options, rest.next()?].join(&b',');
     Some(Mount {
         id,
         // The first mount of a namespace is its own parent.
@@ -97,9 +137,9 @@ fn parse_line(line: &[u8]) -> Option<Mount> {
         device,
         root,
         path,
-        is_tmpfs,
+        file_system,
+        options,
         is_ours,
-        noswap: options.any(|option| option == b"noswap"),
     })
 }
 
@@ -138,7 +178,9 @@ mod tests {
         assert_eq!((mount.id, mount.device), (36, rustix::fs::makedev(0, 52)));
         assert_eq!(mount.root, Path::new("/a b"));
         assert_eq!(mount.path, Path::new("/run/secrets/x"));
-        assert!(mount.is_tmpfs && mount.noswap && !mount.is_ours);
+        assert!(mount.is_tmpfs() && !mount.is_ours);
+        assert!(mount.has_option("relatime") && mount.has_option("noswap"));
+        assert!(!mount.has_option("swap") && !mount.has_option("master:1"));
         for broken in [
             &b""[..],
             b"36 35 0:52 / /",
@@ -146,6 +188,21 @@ mod tests {
         ] {
             assert_eq!(parse_line(broken), None);
         }
+    }
+
+    #[test]
+    fn control_group_hierarchies_are_found() {
+        let table = MountTable::parse(
+            b"31 23 0:28 / /sys/fs/cgroup rw - tmpfs cgroup rw\n\
+              32 31 0:29 / /sys/fs/cgroup/cpu rw,relatime - cgroup cgroup rw,cpu\n\
+              40 31 0:38 / /no/source rw - cgroup2  rw\n\
+              41 31 0:38 / /mnt/a\\040b\\134\\09 rw shared:1 - cgroup2 none rw\n",
+        );
+        let found = table.all().filter(|mount| mount.is_cgroup());
+        assert_eq!(
+            Vec::from_iter(found.map(|mount| mount.path.as_path())),
+            ["/sys/fs/cgroup/cpu", "/no/source", r"/mnt/a b\\09"].map(Path::new)
+        );
     }
 
     #[test]
@@ -158,7 +215,7 @@ mod tests {
             6 3 8:1 /other /etc/b rw - ext4 disk rw\n\
             7 5 0:9 /d /etc/app/d ro - tmpfs tmpfs ro\n";
         let table = MountTable::read(text.as_bytes()).unwrap();
-        let visible = table.visible(|mount| mount.is_tmpfs);
+        let visible = table.visible(Mount::is_tmpfs);
         let ids: Vec<u64> = visible.iter().map(|mount| mount.id).collect();
         assert_eq!(ids, [4, 7]);
     }
@@ -171,6 +228,6 @@ mod tests {
         );
         let table = MountTable::read(text.as_bytes()).unwrap();
         assert_eq!(table.all().count(), 2);
-        assert!(table.visible(|mount| mount.is_tmpfs).is_empty());
+        assert!(table.visible(Mount::is_tmpfs).is_empty());
     }
 }

@@ -8,6 +8,7 @@ use std::{
 };
 
 use rustix::process::{Pid, Signal, kill_process};
+use waxseal_mount::MountTable;
 
 use crate::{failure::Failure, wait::Wait};
 
@@ -100,10 +101,14 @@ impl Leftovers {
             ))
             .hint(format!("stop it with `kill {pid}`")));
         }
-        let mounts = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
-        match mounts.lines().find(|mount| mount.contains(&*dir)) {
-            Some(mount) => Err(Failure::refused(format!("a mount remains: {mount}"))
-                .hint("remove it with `umount`")),
+        let mounts = MountTable::own().unwrap_or_default();
+        let is_ours = |path: &Path| path.starts_with(&self.dir);
+        match (mounts.all()).find(|mount| is_ours(&mount.path) || is_ours(&mount.root)) {
+            Some(mount) => Err(Failure::refused(format!(
+                "a mount remains: {}",
+                mount.path.display()
+            ))
+            .hint("remove it with `umount`")),
             None => Ok(()),
         }
     }

@@ -3,46 +3,39 @@
 use std::{fs, path::Path};
 
 use rustix::process::{Resource, getrlimit};
+use waxseal_mount::{Mount, MountTable};
 
 /// Returns the smallest of `RLIMIT_DATA` and the limits of this process's cgroup and its ancestors.
 /// The result can exceed the host's memory.
 pub fn memory_limit() -> Option<u64> {
     let read = |path: &Path| fs::read_to_string(path).unwrap_or_default();
     let data = getrlimit(Resource::Data).current;
-    cgroup_limit(read).into_iter().chain(data).min()
+    let mounts = MountTable::own().unwrap_or_default();
+    cgroup_limit(&mounts, read).into_iter().chain(data).min()
 }
 
-fn cgroup_limit(read: impl Fn(&Path) -> String) -> Option<u64> {
+fn cgroup_limit(mounts: &MountTable, read: impl Fn(&Path) -> String) -> Option<u64> {
     let groups = read(Path::new("/proc/self/cgroup"));
-    let limit_below = |mount: &str| {
-        let (own, file_system) = mount.split_once(" - ")?;
-        let mut file_system = file_system.split(' ');
+    let limit_below = |mount: &Mount| {
         // The unified hierarchy has an empty list of controllers.
-        let (controller, files): (_, &[&str]) = match (file_system.next()?, file_system.nth(1)?) {
-            ("cgroup2", _) => ("", &["memory.max", "memory.high"]),
-            ("cgroup", options) if has(options, "memory") => ("memory", &["memory.limit_in_bytes"]),
+        let (controller, files): (_, &[&str]) = match mount.file_system.as_str() {
+            "cgroup2" => ("", &["memory.max", "memory.high"]),
+            "cgroup" if mount.has_option("memory") => ("memory", &["memory.limit_in_bytes"]),
             _ => return None,
         };
         let group = groups.lines().find_map(|line| {
             let (controllers, group) = line.split_once(':')?.1.split_once(':')?;
-            has(controllers, controller).then_some(Path::new(group))
+            (controllers.split(',').any(|it| it == controller)).then_some(Path::new(group))
         })?;
-        let mut fields = own.split(' ').skip(3);
-        let (root, mount_point) = (fields.next()?, Path::new(fields.next()?));
         let limit = |group: &Path, file: &str| {
-            let text = read(&mount_point.join(group).join(file));
+            let text = read(&mount.path.join(group).join(file));
             text.trim().parse::<u64>().ok()
         };
-        let groups = group.strip_prefix(root).ok()?.ancestors();
+        let groups = group.strip_prefix(&mount.root).ok()?.ancestors();
         let limits = groups.flat_map(|group| files.iter().map(move |file| (group, file)));
         limits.filter_map(|(group, file)| limit(group, file)).min()
     };
-    let mounts = read(Path::new("/proc/self/mountinfo"));
-    mounts.lines().filter_map(limit_below).min()
-}
-
-fn has(list: &str, name: &str) -> bool {
-    list.split(',').any(|item| item == name)
+    mounts.all().filter_map(limit_below).min()
 }
 
 #[cfg(test)]
@@ -50,11 +43,8 @@ mod tests {
     use super::*;
 
     fn limit(mounts: &str, groups: &str, files: &[(&str, &str)]) -> Option<u64> {
-        let proc = [
-            ("/proc/self/mountinfo", mounts),
-            ("/proc/self/cgroup", groups),
-        ];
-        cgroup_limit(|path| {
+        let proc = [("/proc/self/cgroup", groups)];
+        cgroup_limit(&MountTable::parse(mounts.as_bytes()), |path| {
             let file = (proc.iter().chain(files)).find(|(name, _)| Path::new(name) == path);
             file.map_or(String::new(), |(_, text)| format!("{text}\n"))
         })

@@ -14,6 +14,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use waxseal_cluster::objects::ResourceRequirements;
+use waxseal_mount::MountTable;
 
 use scope::Scopes;
 
@@ -95,7 +96,7 @@ impl Delegation {
         if let Some(root) = configured {
             return Self::use_cgroup(root, false);
         }
-        let (mount_root, mount) = hierarchy()?;
+        let (mount_root, mount) = hierarchy(&MountTable::own().unwrap_or_default())?;
         match Scopes::find(&mount) {
             Some(scopes) => Ok(Self::Scopes(scopes)),
             None => Self::use_cgroup(&own_cgroup(&mount_root, &mount)?, true),
@@ -244,10 +245,10 @@ pub(crate) fn remove(cgroup: &Path) -> io::Result<()> {
 const NO_HIERARCHY: &str = "no cgroup v2 hierarchy is mounted";
 
 /// Returns the root and mount point of the cgroup v2 hierarchy.
-fn hierarchy() -> Result<(PathBuf, PathBuf), String> {
-    let mounts = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
-    let mut mounts = mounts.lines().filter_map(cgroup2_mount);
-    mounts.next().ok_or_else(|| NO_HIERARCHY.to_owned())
+fn hierarchy(mounts: &MountTable) -> Result<(PathBuf, PathBuf), String> {
+    let mount = mounts.all().find(|mount| mount.file_system == "cgroup2");
+    let mount = mount.ok_or_else(|| NO_HIERARCHY.to_owned())?;
+    Ok((mount.root.clone(), mount.path.clone()))
 }
 
 /// Returns this process's cgroup v2 directory, provided that the cgroup was delegated to it.
@@ -270,16 +271,6 @@ fn own_cgroup(mount_root: &Path, mount: &Path) -> Result<PathBuf, String> {
          or give it its own cgroup (Delegate=yes in a systemd unit)",
         path.display()
     ))
-}
-
-/// Returns the root and mount point if this mountinfo line describes a cgroup v2 hierarchy.
-fn cgroup2_mount(line: &str) -> Option<(PathBuf, PathBuf)> {
-    let (own, file_system) = line.split_once(" - ")?;
-    if !file_system.starts_with("cgroup2 ") {
-        return None;
-    }
-    let mut fields = own.split(' ').skip(3);
-    Some((fields.next()?.into(), fields.next()?.into()))
 }
 
 fn is_delegated(path: &Path) -> bool {
@@ -375,15 +366,13 @@ mod tests {
 
     #[test]
     fn the_hierarchy_is_found_in_mountinfo() {
-        let hybrid = "38 31 0:31 / /sys/fs/cgroup/unified rw - cgroup2 cgroup2 rw";
+        let found = |table: &str| super::hierarchy(&MountTable::parse(table.as_bytes())).ok();
+        let version_1 = "32 31 0:25 / /sys/fs/cgroup/cpu rw - cgroup cgroup rw,cpu\n";
+        assert_eq!(found(version_1), None);
+        let unified = "38 31 0:31 /a\\134x2db /sys/fs/cgroup/unified rw - cgroup2 cgroup2 rw";
         assert_eq!(
-            cgroup2_mount(hybrid),
-            Some(("/".into(), "/sys/fs/cgroup/unified".into()))
+            found(&[version_1, unified].concat()),
+            Some((r"/a\x2db".into(), "/sys/fs/cgroup/unified".into()))
         );
-        assert_eq!(
-            cgroup2_mount("32 31 0:25 / /sys/fs/cgroup/cpu rw - cgroup cgroup rw,cpu"),
-            None
-        );
-        assert_eq!(cgroup2_mount("x"), None);
     }
 }

@@ -43,7 +43,8 @@ pub(super) fn open<'h>(
 ) -> Result<(EngineTmpfs<'h>, Vec<VerifiedFile>), ChangeError> {
     let root_of = |new: &NewContent| Path::new("/").join(&new.name);
     let roots: HashSet<PathBuf> = contents.iter().map(root_of).collect();
-    let is_file = |mount: &Mount| mount.is_tmpfs && roots.contains(&mount.root.with_extension(""));
+    let is_file =
+        |mount: &Mount| mount.is_tmpfs() && roots.contains(&mount.root.with_extension(""));
     let candidates = mounts.all().filter(|mount| is_file(mount));
     let tmpfs = EngineTmpfs::find(task, &candidates.map(|mount| mount.device).collect())?;
 

@@ -56,7 +56,7 @@ pub(super) fn open(
             .map_err(step("duplicate a file descriptor"))?;
         collect(copy, found.device, part.path.clone(), &mut files)
             .map_err(step("list the task's files"))?;
-        let noswap = part.noswap;
+        let noswap = part.has_option("noswap");
         tmpfs.get_or_insert(NativeTmpfs { mount, noswap });
     }
     files.sort_by_key(|file| file.status.st_ino);

@@ -54,7 +54,7 @@ pub fn lock_container_files(pid: u32, data_root: &Path) -> io::Result<()> {
         containers,
     ];
     let mounts: Vec<_> = (mounts.all())
-        .filter(|it| it.is_tmpfs && it.root == Path::new("/"))
+        .filter(|it| it.is_tmpfs() && it.root == Path::new("/"))
         .filter(|it| it.path.ends_with(ENGINE_DIRECTORY))
         .filter(|it| containers.iter().any(|dir| it.path.starts_with(dir)))
         .collect();

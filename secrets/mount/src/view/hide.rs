@@ -1,16 +1,14 @@
 //! Mounts that hide the daemon's files from tasks and make cgroups read-only.
 
-use std::ffi::OsString;
-use std::fs;
 use std::os::fd::AsFd;
-use std::os::unix::ffi::OsStringExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use rustix::fs::{CWD, Mode, OFlags, fstatfs, openat};
 use rustix::io::Errno;
 use rustix::mount::{MountAttrFlags, UnmountFlags, unmount};
 
 use crate::error::MountError;
+use crate::mount_table::{Mount, MountTable};
 use crate::syscalls::{self, TmpfsOptions};
 
 /// Magic numbers of the cgroup v1 and v2 file systems (`linux/magic.h`).
@@ -51,12 +49,12 @@ pub(crate) fn file(path: &Path) -> Result<(), MountError> {
 
 /// Makes every mounted cgroup hierarchy read-only in this mount namespace.
 pub(crate) fn cgroups() -> Result<(), MountError> {
-    let table = Path::new("/proc/self/mountinfo");
-    let mounts = fs::read(table).map_err(|error| MountError::step("read", table, error))?;
-    for path in mounts.split(|byte| *byte == b'\n').filter_map(cgroup_mount) {
+    let table = Path::new(MountTable::OWN_PATH);
+    let mounts = MountTable::own().map_err(|error| MountError::step("read", table, error))?;
+    for Mount { path, .. } in mounts.all().filter(|mount| mount.is_cgroup()) {
         let failed =
-            |error: std::io::Error| MountError::step("set the read-only flag on", &path, error);
-        let mount = match openat(CWD, &path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty()) {
+            |error: std::io::Error| MountError::step("set the read-only flag on", path, error);
+        let mount = match openat(CWD, path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty()) {
             // If this process can't reach the mount, neither can the task.
             Err(Errno::NOENT | Errno::NOTDIR | Errno::ACCESS) => continue,
             other => other.map_err(|error| failed(error.into()))?,
@@ -69,65 +67,4 @@ pub(crate) fn cgroups() -> Result<(), MountError> {
         }
     }
     Ok(())
-}
-
-pub(crate) fn cgroup_mount(line: &[u8]) -> Option<PathBuf> {
-    let mark = b" - cgroup";
-    line.windows(mark.len()).position(|part| part == mark)?;
-    let path = line.split(|byte| *byte == b' ').nth(4)?;
-    Some(PathBuf::from(OsString::from_vec(unescape(path))))
-}
-
-/// Decodes mountinfo's three-digit octal escapes for space, tab, newline, and backslash.
-fn unescape(text: &[u8]) -> Vec<u8> {
-    let mut bytes = Vec::with_capacity(text.len());
-    let mut rest = text;
-    while let [first, after @ ..] = rest {
-        let digit = |byte: u8| {
-            (b'0'..=b'7')
-                .contains(&byte)
-                .then(|| u32::from(byte - b'0'))
-        };
-        let escaped = match *after {
-            [a, b, c, ..] if *first == b'\\' => digit(a)
-                .zip(digit(b))
-                .zip(digit(c))
-                .and_then(|((a, b), c)| u8::try_from(a * 64 + b * 8 + c).ok()),
-            _ => None,
-        };
-        match escaped {
-            Some(byte) => {
-                bytes.push(byte);
-                rest = after.get(3..).unwrap_or_default();
-            }
-            None => {
-                bytes.push(*first);
-                rest = after;
-            }
-        }
-    }
-    bytes
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn control_group_hierarchies_are_found_in_mountinfo() {
-        let found = |line: &str| cgroup_mount(line.as_bytes());
-        assert_eq!(
-            found("31 23 0:28 / /sys/fs/cgroup rw - tmpfs tmpfs rw"),
-            None
-        );
-        assert_eq!(found(""), None);
-        assert_eq!(
-            found("32 31 0:29 / /sys/fs/cgroup/cpu rw,relatime - cgroup cgroup rw,cpu"),
-            Some("/sys/fs/cgroup/cpu".into())
-        );
-        assert_eq!(
-            found(r"41 31 0:38 / /mnt/a\040b\134\09 rw shared:1 - cgroup2 none rw"),
-            Some(r"/mnt/a b\\09".into())
-        );
-    }
 }

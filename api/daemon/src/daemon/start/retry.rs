@@ -2,13 +2,13 @@
 //! manager has stopped.
 
 use std::{
-    collections::BTreeSet,
     path::Path,
     sync::Arc,
     time::{Duration, Instant},
 };
 
 use waxseal_ca::Clock;
+use waxseal_mount::{Mount, MountTable};
 
 use crate::{daemon::Daemon, storage::NodeStorage};
 
@@ -38,24 +38,19 @@ impl ClockReference {
     }
 }
 
-/// Returns the lines of `/proc/self/mountinfo` for mounts under the data root. Only mounts trigger
-/// a retry, because they make all files appear together. Copied files arrive one at a time, and a
-/// node must not start with only some of them.
-fn mounts(storage: &NodeStorage) -> BTreeSet<String> {
-    let table = std::fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
+/// Returns the mounts under the data root. Only mounts trigger a retry, because they make all files
+/// appear together. Copied files arrive one at a time, and a node must not start with only some of
+/// them.
+fn mounts(storage: &NodeStorage) -> Vec<Mount> {
+    let table = MountTable::own().unwrap_or_default();
     let root = storage.root.path();
     mounts_below(&table, &root.canonicalize().unwrap_or(root.to_owned()))
 }
 
-fn mounts_below(table: &str, root: &Path) -> BTreeSet<String> {
-    let is_below = |line: &&str| {
-        // The mount point is the fifth field, with spaces escaped as \040.
-        let point = line.split(' ').nth(4).unwrap_or_default();
-        let point = point.replace("\\040", " ");
-        // Ignore a mount on the data root itself, which would hide this daemon's lock file.
-        Path::new(&point).starts_with(root) && Path::new(&point) != root
-    };
-    table.lines().filter(is_below).map(str::to_owned).collect()
+fn mounts_below(table: &MountTable, root: &Path) -> Vec<Mount> {
+    // Ignore a mount on the data root itself, which would hide this daemon's lock file.
+    let is_below = |mount: &&Mount| mount.path.starts_with(root) && mount.path != root;
+    table.all().filter(is_below).cloned().collect()
 }
 
 impl Daemon {
@@ -99,9 +94,12 @@ mod tests {
         let table = "22 1 8:1 / / rw - ext4 /dev/sda1 rw\n\
                      40 22 8:2 / /var/lib/wax\\040seal/swarm/raft rw - ext4 /dev/sdb1 rw\n\
                      41 22 8:3 / /var/lib/wax\\040seal2 rw - ext4 /dev/sdc1 rw\n";
-        let found = mounts_below(table, Path::new("/var/lib/wax seal"));
+        let root = Path::new("/var/lib/wax seal");
+        let below = |table: &str| mounts_below(&MountTable::parse(table.as_bytes()), root);
+        let found = below(table);
         assert_eq!(found.len(), 1);
-        assert!(found.iter().all(|line| line.starts_with("40 ")));
+        assert_eq!(found[0].path, root.join("swarm/raft"));
+        assert_ne!(below(&table.replace("raft rw", "raft ro")), found);
     }
 
     #[test]

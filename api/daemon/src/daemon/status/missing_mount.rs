@@ -6,16 +6,18 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use waxseal_mount::MountTable;
+
 /// Returns a mount point from `/etc/fstab` that contains `data_root` and has nothing mounted on it.
 pub(crate) fn find(data_root: &Path) -> Option<PathBuf> {
-    let read = |path| fs::read(path).map(|text| String::from_utf8_lossy(&text).into_owned());
-    let (expected, mounted) = (read("/etc/fstab").ok()?, read("/proc/self/mounts").ok()?);
-    find_in(data_root, &expected, &mounted)
+    let expected = String::from_utf8_lossy_owned(fs::read("/etc/fstab").ok()?);
+    find_in(data_root, &expected, &MountTable::own().ok()?)
 }
 
-fn find_in(data_root: &Path, expected: &str, mounted: &str) -> Option<PathBuf> {
+fn find_in(data_root: &Path, expected: &str, mounted: &MountTable) -> Option<PathBuf> {
+    let mounted = || mounted.all().map(|mount| &mount.path);
     let resolve = |path: &Path| path.canonicalize().unwrap_or_else(|_| path.to_owned());
-    let is_missing = |point: &PathBuf| !mount_points(mounted).any(|other| other == *point);
+    let is_missing = |point: &PathBuf| !mounted().any(|other| other == point);
     let data_root = resolve(data_root);
     // Don't resolve a path that is mounted, because its file system may hang.
     mount_points(expected)
@@ -23,9 +25,7 @@ fn find_in(data_root: &Path, expected: &str, mounted: &str) -> Option<PathBuf> {
         .map(|point| resolve(&point))
         // A chroot's mount table doesn't list its root directory.
         .filter(|point| point.parent().is_some() && data_root.starts_with(point))
-        .find(|point| {
-            !mount_points(mounted).any(|it| it.starts_with(point) && data_root.starts_with(it))
-        })
+        .find(|point| !mounted().any(|it| it.starts_with(point) && data_root.starts_with(it)))
 }
 
 /// Parses a table in the format of fstab(5).
@@ -44,7 +44,9 @@ mod tests {
         let expected = "UUID=1 / ext4 defaults 0 1\n\n  #/dev/sdb /old ext4 defaults\n\
             /dev/sdc\t/disks/\text4 nofail\n/dev/sdd /disks/my\\040disk xfs nofail\n\
             /dev/sde /data xfs nofail\n/swap none swap sw\n";
-        let mounted = "/dev/sdc /disks ext4 rw 0 0\n/dev/sdf /data/volume ext4 rw 0 0\n";
+        let mounted = &MountTable::parse(
+            b"2 1 8:2 / /disks rw - ext4 /dev/sdc rw\n3 1 8:3 / /data/volume rw - ext4 /dev/sdf rw",
+        );
         for (data_root, missing) in [
             ("/data", Some("/data")),
             ("/data/waxseal", Some("/data")),
@@ -67,9 +69,14 @@ mod tests {
         std::os::unix::fs::symlink(&disk, &link).unwrap();
         let (disk, data_root) = (disk.canonicalize().unwrap(), link.join("waxseal"));
         let entry = |point: &Path| format!("/dev/sdc {} ext4 rw", point.display());
-        assert_eq!(find_in(&data_root, &entry(&link), &entry(&disk)), None);
+        let mounted = format!("2 1 8:2 / {} rw - ext4 /dev/sdc rw", disk.display());
+        let mounted = MountTable::parse(mounted.as_bytes());
+        assert_eq!(find_in(&data_root, &entry(&link), &mounted), None);
         for data_root in [data_root, disk.join("waxseal")] {
-            assert_eq!(find_in(&data_root, &entry(&link), ""), Some(disk.clone()));
+            assert_eq!(
+                find_in(&data_root, &entry(&link), &MountTable::default()),
+                Some(disk.clone())
+            );
         }
     }
 }
