@@ -8,4 +8,5 @@ pub(crate) mod native;
 pub(crate) mod reads;
 mod templates;
 pub(crate) mod variables;
+mod version_reporter;
 pub(crate) mod versions;

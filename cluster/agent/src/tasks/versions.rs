@@ -16,10 +16,10 @@ use tokio_util::task::AbortOnDropHandle;
 use tracing::{info, warn};
 use waxseal_cluster::{
     PayloadId, date_time,
-    objects::{Task, TaskState, TaskStatus, VersionReport},
+    objects::{Task, TaskState, TaskStatus},
     plan::stop_grace_period,
     task_name, timestamp,
-    versions::{FileWork, UNKNOWN_VERSION, objects_of, report_of},
+    versions::{FileWork, UNKNOWN_VERSION, objects_of},
     wanted_version,
 };
 use waxseal_engine::ContainerState;
@@ -37,6 +37,7 @@ use crate::{
             launch::{SpecError, updated_files},
         },
         reads::TaskReads,
+        version_reporter::VersionReporter,
     },
 };
 
@@ -95,8 +96,7 @@ pub(crate) async fn deliver_versions(context: Arc<AgentContext>, mut assigned: A
             if updaters.contains_key(&id) || objects_of(&task).next().is_none() {
                 continue;
             }
-            // After a restart, resume from the report that the managers recorded.
-            let report = report_of(&task).cloned().unwrap_or_default();
+            let reporter = VersionReporter::new(&context, &task);
             let shared = context.reports.tracker(&task);
             let changes = shared.changes.subscribe();
             let updater = TaskUpdater {
@@ -104,9 +104,8 @@ pub(crate) async fn deliver_versions(context: Arc<AgentContext>, mut assigned: A
                 permits: Arc::clone(&permits),
                 task_id: id.clone(),
                 start: watch_container(&context, &task, &shared),
-                reads: TaskReads::new(shared, &task, &report),
-                sent: report.clone(),
-                report,
+                reads: TaskReads::new(shared, &task, &reporter.report),
+                reporter,
                 files_lock: Arc::default(),
                 failing_since: None,
                 checks: None,
@@ -125,9 +124,7 @@ struct TaskUpdater {
     context: Arc<AgentContext>,
     permits: Arc<Semaphore>,
     task_id: String,
-    report: VersionReport,
-    /// The last report sent to the managers, so that a persistent problem is reported only once.
-    sent: VersionReport,
+    reporter: VersionReporter,
     reads: TaskReads,
     /// Watches a new container's files until the container has started.
     start: Option<AbortOnDropHandle<()>>,
@@ -145,12 +142,6 @@ struct CheckWatch {
     deadline: Instant,
 }
 
-impl Drop for TaskUpdater {
-    fn drop(&mut self) {
-        self.context.reports.forget_files(&self.task_id);
-    }
-}
-
 impl TaskUpdater {
     async fn run(mut self, mut assigned: Assignments, mut changes: watch::Receiver<()>) {
         let (mut has_inspected, mut lacks_files) = (false, false);
@@ -163,7 +154,7 @@ impl TaskUpdater {
                 .and_then(|set| set.tasks.get(&self.task_id).cloned());
             let mut retry = None;
             if let Some(task) = task {
-                if let Some(work) = self.report.due(&task) {
+                if let Some(work) = self.reporter.report.due(&task) {
                     self.checks = None;
                     let outcome = self.attempt(&task, work, &assigned).await;
                     retry = self.record(&task, work, outcome);
@@ -177,7 +168,8 @@ impl TaskUpdater {
                     .replace(Arc::clone(&task))
                     .is_some_and(|other| Arc::ptr_eq(&other, &task))
                 {
-                    self.report_reads(&task);
+                    self.update_reads(&task);
+                    self.reporter.send_reads();
                 }
                 retry = retry.or(self.watch_checks(&task).await);
                 if self.reads.lacks_watches(&self.context, &task) && !lacks_files {
@@ -199,23 +191,12 @@ impl TaskUpdater {
         }
     }
 
-    fn report_reads(&mut self, task: &Task) {
-        self.update_reads(task);
-        let (reports, report) = (&self.context.reports, &self.report);
-        if report.passed != self.sent.passed {
-            self.sent.clone_from(report);
-            reports.report_versions(&task.id, report.clone());
-        } else if report.reads != self.sent.reads {
-            self.sent.reads.clone_from(&report.reads);
-            reports.report_reads(&task.id, report.clone());
-        }
-    }
-
     /// Records the task's reads. Checks that passed before the task read a value say nothing about
     /// that value, so a first read withdraws them, and the program gets its time to react again.
     fn update_reads(&mut self, task: &Task) {
-        for id in self.reads.update(&self.context, task, &mut self.report) {
-            self.report.passed.retain(|it| it.object_id != id);
+        let report = &mut self.reporter.report;
+        for id in self.reads.update(&self.context, task, report) {
+            report.passed.retain(|it| it.object_id != id);
             if let Some(watch) = &mut self.checks {
                 watch.passed.restart(counts_after(&self.context, task));
             }
@@ -260,10 +241,9 @@ impl TaskUpdater {
         else {
             return false;
         };
-        if health_check_millis != self.report.health_check_millis {
-            self.report.health_check_millis = health_check_millis;
-            self.sent.clone_from(&self.report);
-            reports.report_versions(&task.id, self.report.clone());
+        if health_check_millis != self.reporter.report.health_check_millis {
+            self.reporter.report.health_check_millis = health_check_millis;
+            self.reporter.send();
         }
         true
     }
@@ -271,7 +251,7 @@ impl TaskUpdater {
     /// Tells the managers once a container has passed enough health checks with its current files.
     /// Returns the delay before the next inspection.
     async fn watch_checks(&mut self, task: &Task) -> Option<Duration> {
-        let (context, report, now) = (&self.context, &mut self.report, Instant::now());
+        let (context, report, now) = (&self.context, &mut self.reporter.report, Instant::now());
         let reaction = Duration::from_millis(task.contents().reaction_millis);
         let to_fail = Duration::from_millis(report.health_check_millis);
         if reaction.is_zero()
@@ -301,8 +281,7 @@ impl TaskUpdater {
             let log = context.containers.health_log(&task_name(task)).await;
             if log.is_some_and(|log| watch.passed.update(&log)) {
                 report.passed = report.versions_to_check(task);
-                self.sent.clone_from(report);
-                context.reports.report_versions(&task.id, report.clone());
+                self.reporter.send();
                 return None;
             }
         }
@@ -330,22 +309,15 @@ impl TaskUpdater {
         };
         if impossible && work == FileWork::Check {
             // Report the versions as unknown, since unreadable files may contain newer data.
-            self.report.record_check(task, |_| UNKNOWN_VERSION);
+            self.reporter.report.record_check(task, |_| UNKNOWN_VERSION);
         } else if !problem.is_empty() {
-            self.report.fail(task, problem.clone(), impossible);
+            self.reporter.report.fail(task, problem.clone(), impossible);
         }
         self.update_reads(task);
-        let (reports, report) = (&self.context.reports, self.report.clone());
-        if report == self.sent {
-            reports.set_versions(&task.id, report);
-        } else {
-            if !problem.is_empty() {
-                warn!(task = %task.id, problem, "could not update the task's secrets and configs yet");
-            }
-            self.sent.clone_from(&report);
-            reports.report_versions(&task.id, report);
+        if self.reporter.send_if_changed() && !problem.is_empty() {
+            warn!(task = %task.id, problem, "could not update the task's secrets and configs yet");
         }
-        self.report.due(task).map(|_| RETRY_INTERVAL)
+        self.reporter.report.due(task).map(|_| RETRY_INTERVAL)
     }
 
     async fn attempt(
@@ -374,7 +346,7 @@ impl TaskUpdater {
             // Don't change the files until it's known whether their watches missed any reads.
             let _ = start.await;
         }
-        self.report.health_check_millis = health_check_millis;
+        self.reporter.report.health_check_millis = health_check_millis;
         let mut data = ordered_data(task, assigned)?;
         let files = render_task_files(&self.context, task, &data, files_of)?;
         if work == FileWork::Check {
@@ -396,8 +368,8 @@ impl TaskUpdater {
                 Ok(found)
             });
             let found = found.await?;
-            self.report
-                .record_check(task, |id| found.get(id).copied().unwrap_or(UNKNOWN_VERSION));
+            let report = &mut self.reporter.report;
+            report.record_check(task, |id| found.get(id).copied().unwrap_or(UNKNOWN_VERSION));
             return Ok(());
         }
         self.begin(task);
@@ -409,19 +381,17 @@ impl TaskUpdater {
         });
         let signal = writing.await?;
         info!(task = %task.id, signal, "updated the task's secrets and configs");
-        self.report
-            .confirm(task, timestamp(self.context.now()), signal);
-        self.report.unopened = self.reads.unopened(&self.context, task, &self.report);
+        let report = &mut self.reporter.report;
+        report.confirm(task, timestamp(self.context.now()), signal);
+        report.unopened = self.reads.unopened(&self.context, task, report);
         Ok(())
     }
 
     /// Records that the update has started so that the managers can attribute later failures to it.
     fn begin(&mut self, task: &Task) {
         self.reads.suspend();
-        self.report.begin(task);
-        self.context
-            .reports
-            .set_versions(&task.id, self.report.clone());
+        self.reporter.report.begin(task);
+        self.reporter.attach();
     }
 
     /// Runs blocking work on its own thread, because a hung mount would exhaust a shared pool.
