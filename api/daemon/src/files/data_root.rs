@@ -2,14 +2,13 @@
 
 use std::{
     ffi::OsString,
-    fs::{DirBuilder, DirEntry, File, OpenOptions},
+    fs::{DirBuilder, DirEntry, File, OpenOptions, TryLockError},
     io::{self, Write},
     os::unix::fs::{DirBuilderExt, OpenOptionsExt},
     path::{Path, PathBuf},
 };
 
 use parking_lot::Mutex;
-use rustix::fs::{FlockOperation, flock};
 use time::OffsetDateTime;
 use waxseal_raft_store::{Disk, OsDisk};
 
@@ -104,14 +103,14 @@ impl DataRoot {
             .mode(0o600)
             .open(&lock_path)
             .map_err(io(&lock_path))?;
-        match flock(&lock, FlockOperation::NonBlockingLockExclusive) {
+        match lock.try_lock() {
             Ok(()) => {}
-            Err(rustix::io::Errno::WOULDBLOCK) => {
+            Err(TryLockError::WouldBlock) => {
                 return Err(DataRootError::InUse {
                     path: path.to_owned(),
                 });
             }
-            Err(error) => return Err(io(&lock_path)(error.into())),
+            Err(TryLockError::Error(error)) => return Err(io(&lock_path)(error)),
         }
         let root = DataRoot {
             path: path.to_owned(),
