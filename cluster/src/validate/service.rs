@@ -153,10 +153,9 @@ fn check_container(container: &ContainerSpec) -> Result<(), Refusal> {
     )?;
     let mut targets: Vec<&str> = container.mounts.iter().map(|m| m.target.as_str()).collect();
     targets.sort_unstable();
-    if let Some(twice) = targets.windows(2).find(|pair| pair[0] == pair[1]) {
+    if let Some([twice, _]) = targets.array_windows().find(|[one, next]| one == next) {
         return Err(Refusal::invalid(format!(
-            "ContainerSpec: duplicate mount point: {}",
-            twice[0]
+            "ContainerSpec: duplicate mount point: {twice}"
         )));
     }
     container.healthcheck.as_ref().map_or(Ok(()), check_health)

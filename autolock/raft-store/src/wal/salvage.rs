@@ -112,14 +112,16 @@ pub(crate) fn read_intact_part(
 
 /// Returns the number of consecutive leading segments. All but the last must be intact.
 fn run_len(opened: &[Opened]) -> usize {
-    let follows = |pair: &[Opened]| {
-        let [this, next] = pair else { return false };
+    let follows = |[this, next]: &[Opened; 2]| {
         next.header.sequence == this.header.sequence + 1
             && link_to(this, next)
                 .and_then(|link| Replay::default().segment(this, Stop::After(link)))
                 .is_ok()
     };
-    1 + opened.windows(2).take_while(|pair| follows(pair)).count()
+    1 + opened
+        .array_windows()
+        .take_while(|pair| follows(pair))
+        .count()
 }
 
 /// Reads the entries in a run. Returns `None` if the run doesn't continue from `base`.

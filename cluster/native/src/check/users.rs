@@ -131,7 +131,7 @@ fn read_bounded(path: &str) -> io::Result<String> {
     File::open(path)?
         .take(MAX_DATABASE_BYTES)
         .read_to_end(&mut bytes)?;
-    Ok(String::from_utf8_lossy(&bytes).into_owned())
+    Ok(String::from_utf8_lossy_owned(bytes))
 }
 
 #[cfg(test)]

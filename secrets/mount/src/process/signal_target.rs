@@ -183,7 +183,7 @@ fn read(path: &Path) -> Option<String> {
     let mut bytes = Vec::new();
     let mut file = File::open(path).ok()?.take(MAX_PROC_BYTES);
     file.read_to_end(&mut bytes).ok()?;
-    Some(String::from_utf8_lossy(&bytes).into_owned())
+    Some(String::from_utf8_lossy_owned(bytes))
 }
 
 #[cfg(test)]
