@@ -12,7 +12,7 @@ use crate::{
     address::{Addresses, Host, Purpose, host_of},
     daemon::{Control, Daemon, status::view::View},
     error::internal,
-    member::{Member, local_manager::LocalManager},
+    member::{Member, node_runtime::NodeRuntime},
 };
 
 /// The listen address that the Docker CLI sends if the operator doesn't specify one.
@@ -58,7 +58,7 @@ impl Daemon {
             let text = "this node can't change its addresses during a join or a takeover";
             return Err(ClusterError::Unavailable(text.to_owned()));
         }
-        let local = self.view().local_manager.clone();
+        let local = self.view().node_runtime.clone();
         let _changing = match &local {
             Some(local) => Some(local.addresses.changing.lock().await),
             None => None,
@@ -151,7 +151,7 @@ impl Daemon {
         member: &mut Member,
         change: &AddressChange,
     ) -> Result<String, ClusterError> {
-        let local = Arc::clone(&member.local_manager);
+        let local = Arc::clone(&member.node_runtime);
         let _changing = local.addresses.changing.lock().await;
         let (old, host) = self.current_addresses()?;
         let new = self.plan_addresses(&old, change, &host)?;
@@ -162,7 +162,7 @@ impl Daemon {
     }
 
     pub(super) fn current_addresses(&self) -> Result<(Addresses, Host), ClusterError> {
-        if let Some(local) = &self.view().local_manager {
+        if let Some(local) = &self.view().node_runtime {
             return Ok((local.addresses.get(), local.host()?));
         }
         let file = self.member_file()?.filter(|file| !file.is_lost());
@@ -224,7 +224,7 @@ pub(super) fn forced_change(request: &InitRequest) -> AddressChange {
 /// leader but doesn't record the new address, the old addresses are restored, so that a mistake
 /// doesn't cost the quorum. Returns any advice for the operator.
 async fn move_manager(
-    local: &LocalManager,
+    local: &NodeRuntime,
     old: Addresses,
     new: Addresses,
     host: &Host,
@@ -275,7 +275,7 @@ async fn move_manager(
     let outcome = if was_running && old.missing(true, false).is_none() {
         local.save_addresses(old, host).map_err(internal)?;
         local.move_manager().await?;
-        local.start().await?;
+        local.start_manager().await?;
         // Otherwise, an immediate second attempt would find no leader, and skip the check.
         wait_until(RECORD_TIMEOUT, || !had_leader || has_leader()).await;
         "it went back to its previous addresses"
@@ -289,7 +289,7 @@ async fn move_manager(
 }
 
 /// Returns true if the cluster's state has this manager's advertised address.
-fn is_recorded(local: &LocalManager) -> bool {
+fn is_recorded(local: &NodeRuntime) -> bool {
     local.manager().is_some_and(|manager| {
         let recorded = |state: &State| {
             let status = state.node(manager.node_id())?.manager_status.as_ref()?;
@@ -300,7 +300,7 @@ fn is_recorded(local: &LocalManager) -> bool {
 }
 
 /// Returns true if this node runs the only manager, and the cluster has other nodes.
-fn is_only_way_in(local: &LocalManager) -> bool {
+fn is_only_way_in(local: &NodeRuntime) -> bool {
     local.manager().is_some_and(|manager| {
         manager.raft.members().len() == 1 && manager.read(|state| state.nodes().count() > 1)
     })

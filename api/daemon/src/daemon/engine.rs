@@ -24,7 +24,7 @@ impl Daemon {
         if let Some(gate) = &self.context.gate {
             gate.set_membership(Some(Membership {
                 node_id: member.node_file.node_id.clone(),
-                addresses: member.local_manager.addresses.get().engine(),
+                addresses: member.node_runtime.addresses.get().engine(),
             }));
         }
     }

@@ -31,7 +31,7 @@ use crate::{
         keys::{Keys, new_raft_keys},
         node_file::{NodeFile, Phase},
     },
-    member::{Member, local_manager::LocalManager},
+    member::{Member, node_runtime::NodeRuntime},
     storage::NodeStorage,
 };
 
@@ -126,13 +126,12 @@ pub(crate) async fn start_first(
     let mut node_file = context.storage.node_file().map_err(internal)?;
     // 2. Write the initial state to the log and start the manager.
     let chain_pem = written.credentials.chain_pem().to_owned();
-    let local_manager =
-        LocalManager::new(context, written.keys, written.trust, written.credentials)?;
-    local_manager.start_first(start).await?;
-    let mut member = Member::start(local_manager).await?;
+    let node_runtime = NodeRuntime::new(context, written.keys, written.trust, written.credentials)?;
+    node_runtime.start_first(start).await?;
+    let mut member = Member::start(node_runtime).await?;
     // 3. Write the certificate, then mark the node as a member.
     let shown = async {
-        let keys = member.local_manager.keys.lock().await;
+        let keys = member.node_runtime.keys.lock().await;
         keys.save_certificate(&chain_pem).map_err(internal)?;
         node_file.phase = Phase::Member.into();
         let storage = &context.storage;

@@ -24,7 +24,7 @@ use crate::{
         keys::{Keys, new_raft_keys},
         node_file::{NodeFile, Phase},
     },
-    member::{Member, local_manager::LocalManager},
+    member::{Member, node_runtime::NodeRuntime},
     unlock::cluster_key::fetch_unlock_key,
 };
 
@@ -96,7 +96,7 @@ impl Daemon {
                 // If the manager is still joining the Raft group, report a timeout; the join
                 // continues.
                 let goes_on =
-                    member.local_manager.is_manager() && member.local_manager.manager().is_none();
+                    member.node_runtime.is_manager() && member.node_runtime.manager().is_none();
                 self.enter_member_state(&mut control, member);
                 if goes_on {
                     Err(ClusterError::JoinTimeout)
@@ -301,11 +301,11 @@ impl WrittenJoin {
         };
         self.node_file.phase = phase.into();
         context.storage.write_node_file(&self.node_file)?;
-        let local_manager = LocalManager::new(context, self.keys, self.trust, self.credentials)?;
+        let node_runtime = NodeRuntime::new(context, self.keys, self.trust, self.credentials)?;
         if is_manager {
-            local_manager.join_group(canceled).await?;
+            node_runtime.join_group(canceled).await?;
         }
-        Member::start(local_manager).await
+        Member::start(node_runtime).await
     }
 }
 

@@ -80,7 +80,7 @@ impl Daemon {
         {
             let file = self.context.storage.node_file();
             is_joining = file.is_ok_and(|file| file.phase() == Phase::JoiningRaft);
-            if let Some(manager) = member.local_manager.manager() {
+            if let Some(manager) = member.node_runtime.manager() {
                 demote_before_leaving(&manager, &member.node_file.node_id).await;
                 // Check this afterward, because the other managers may be leaving too.
                 if mode != LeaveMode::DiscardUnsaved {
@@ -153,12 +153,12 @@ impl Daemon {
             _ if self.is_moving() => refused(&self.view().error),
             _ if force => Ok(()),
             Control::Locked { .. } => refused(LEAVE_LOCKED),
-            Control::Member(member) if member.local_manager.is_manager() => {
+            Control::Member(member) if member.node_runtime.is_manager() => {
                 if self.local_node().is_rejected() {
                     return refused(REJECTED);
                 }
                 Err(manager_leave_error(
-                    member.local_manager.manager().as_deref(),
+                    member.node_runtime.manager().as_deref(),
                 ))
             }
             Control::Member(member) if member.agent.may_have_only_copy() => refused(KEEPS_VALUES),
@@ -200,7 +200,7 @@ impl Daemon {
         if !self.is_joining_voter(&view) {
             return Ok(false);
         }
-        let tls = view.local_manager.as_ref().map(|it| it.tls.clone());
+        let tls = view.node_runtime.as_ref().map(|it| it.tls.clone());
         let tls = tls.or_else(|| self.context.raft_join.tls.lock().upgrade());
         if let Some(tls) = tls
             && self.context.withdraw_join(&tls).await
@@ -389,7 +389,7 @@ fn refusal_text(counts: Option<ReachabilityCounts>) -> String {
 /// Has the managers remove the record and the learner of a node whose join was canceled.
 pub(super) async fn undo_join(member: &Member) {
     member.stop_background_work().await;
-    let local = &member.local_manager;
+    let local = &member.node_runtime;
     if !local.context.withdraw_join(&local.tls).await {
         tracing::warn!(
             node = %member.node_file.node_id,

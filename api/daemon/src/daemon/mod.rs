@@ -44,7 +44,7 @@ use crate::{
         status::{state_copy, view::View},
     },
     error::{command_error, internal},
-    member::{Member, local_manager::LocalManager},
+    member::{Member, node_runtime::NodeRuntime},
 };
 
 /// Docker Engine's message for a locked manager.
@@ -110,13 +110,13 @@ impl Daemon {
     pub(crate) fn enter_member_state(self: &Arc<Daemon>, control: &mut Control, member: Member) {
         let view = View {
             node_id: member.node_file.node_id.clone(),
-            local_manager: Some(Arc::clone(&member.local_manager)),
+            node_runtime: Some(Arc::clone(&member.node_runtime)),
             agent: Some(member.agent.status()),
             ..View::bare(self.after(LocalNodeEvent::Ready))
         };
         let storage = &self.context.storage;
-        storage.record_role(member.local_manager.is_manager());
-        self.watch_local_manager(&member.local_manager);
+        storage.record_role(member.node_runtime.is_manager());
+        self.watch_local_manager(&member.node_runtime);
         self.assign_engine(&member);
         self.set_view(view);
         let daemon = Arc::downgrade(self);
@@ -125,7 +125,7 @@ impl Daemon {
             Some(daemon.health_report(&daemon.local_node()))
         });
         self.serve_unlock_tests();
-        self.follow_moves(&member.local_manager);
+        self.follow_moves(&member.node_runtime);
         *control = Control::Member(Box::new(member));
     }
 
@@ -136,18 +136,18 @@ impl Daemon {
             let (daemon, running) = (daemon.upgrade(), Arc::clone(&running));
             Box::pin(async move {
                 let daemon = daemon?;
-                let local_manager = daemon.view().local_manager.clone()?;
-                local_manager.probe(running).await;
+                let node_runtime = daemon.view().node_runtime.clone()?;
+                node_runtime.probe(running).await;
                 Some(daemon.health_report(&daemon.local_node()))
             })
         }));
     }
 
     /// Stops the node and records the cause if its manager's Raft log fails.
-    fn watch_local_manager(self: &Arc<Daemon>, local_manager: &Arc<LocalManager>) {
+    fn watch_local_manager(self: &Arc<Daemon>, node_runtime: &Arc<NodeRuntime>) {
         let daemon = Arc::downgrade(self);
-        let failed = local_manager.failure();
-        let local_manager = Arc::downgrade(local_manager);
+        let failed = node_runtime.failure();
+        let node_runtime = Arc::downgrade(node_runtime);
         tokio::spawn(async move {
             let Some((failure, text)) = failed.await else {
                 return;
@@ -159,7 +159,7 @@ impl Daemon {
             // The node may have left, or left and joined again, in the meantime.
             let is_same = matches!(
                 &*control,
-                Control::Member(member) if local_manager.as_ptr() == Arc::as_ptr(&member.local_manager)
+                Control::Member(member) if node_runtime.as_ptr() == Arc::as_ptr(&member.node_runtime)
             );
             if !is_same {
                 return;
@@ -241,7 +241,7 @@ impl Daemon {
     fn check_state_for_init(&self, control: &Control, force: bool) -> Result<(), ClusterError> {
         match control {
             Control::Inactive => self.ensure_no_cluster_state(),
-            Control::Member(member) if force && member.local_manager.is_manager() => Ok(()),
+            Control::Member(member) if force && member.node_runtime.is_manager() => Ok(()),
             Control::Locked { .. } if force => Err(ClusterError::Locked),
             Control::Error if let Some(error) = self.view().not_running() => Err(error),
             _ if force => Err(ClusterError::NotManager),
@@ -349,14 +349,14 @@ impl Daemon {
 
     /// Immediately applies the cluster's current unlock key to the key file.
     pub(crate) async fn sync_unlock_key(&self) -> Result<(), ClusterError> {
-        let local_manager = match &*self.control.lock().await {
-            Control::Member(member) => Arc::clone(&member.local_manager),
+        let node_runtime = match &*self.control.lock().await {
+            Control::Member(member) => Arc::clone(&member.node_runtime),
             _ => return Ok(()),
         };
-        let Some(manager) = local_manager.manager() else {
+        let Some(manager) = node_runtime.manager() else {
             return Ok(());
         };
-        let applied = local_manager.apply_unlock_key(&manager).await;
+        let applied = node_runtime.apply_unlock_key(&manager).await;
         applied.map_err(|error| {
             ClusterError::Storage(format!(
                 "the unlock key changed, but this manager's key file could not be rewritten: {}; \
@@ -417,7 +417,7 @@ impl Daemon {
             },
             (None, LocalNodeState::Active) if view.is_manager() => {
                 let missing = view
-                    .local_manager
+                    .node_runtime
                     .iter()
                     .find_map(|it| it.missing_addresses());
                 Err(missing.map_or(ClusterError::Preparing, |why| {

@@ -13,7 +13,7 @@ use crate::{
     context::DaemonContext,
     error::MemberError,
     files::node_file::NodeFileError,
-    member::local_manager::LocalManager,
+    member::node_runtime::NodeRuntime,
 };
 
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
@@ -55,7 +55,7 @@ impl CurrentAddresses {
     }
 }
 
-impl LocalManager {
+impl NodeRuntime {
     pub(crate) fn host(&self) -> Result<Host, MemberError> {
         let file = self.context.storage.node_file()?;
         Ok(self.context.host(&file.other_managers())?)
@@ -142,7 +142,7 @@ impl LocalManager {
     }
 
     /// Follows changes to the host's interfaces until the member stops.
-    pub(super) async fn follow_addresses(self: Arc<LocalManager>) {
+    pub(super) async fn follow_addresses(self: Arc<NodeRuntime>) {
         let mut seen = Debouncer::default();
         loop {
             if let Err(error) = self.check_addresses(&mut seen).await {

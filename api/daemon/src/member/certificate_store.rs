@@ -7,9 +7,9 @@ use waxseal_agent::{IdentityError, IdentityStore, ManagerAddress};
 use waxseal_ca::{Checkpoint, IssuerRules, NodeCredentials, Role, TrustBundle, TrustFloor};
 use waxseal_cluster::chain_text;
 
-use crate::{error::MemberError, member::local_manager::LocalManager};
+use crate::{error::MemberError, member::node_runtime::NodeRuntime};
 
-impl LocalManager {
+impl NodeRuntime {
     /// Saves a renewed certificate for the current role.
     async fn renew(
         &self,
@@ -25,7 +25,7 @@ impl LocalManager {
     }
 }
 
-impl IdentityStore for LocalManager {
+impl IdentityStore for NodeRuntime {
     fn save_identity<'a>(
         &'a self,
         credentials: &'a Arc<NodeCredentials>,

@@ -9,34 +9,34 @@ use waxseal_manager::until_tick;
 use crate::{
     error::MemberError,
     files::{data_root::NODE_FILE, node_file::NodeFileError},
-    member::local_manager::LocalManager,
+    member::node_runtime::NodeRuntime,
 };
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Watches `node.pb` and the files in `certificates`.
-pub(super) async fn keep_files(local_manager: Arc<LocalManager>) {
-    let swarm = local_manager.context.storage.root.swarm();
+pub(super) async fn keep_files(node_runtime: Arc<NodeRuntime>) {
+    let swarm = node_runtime.context.storage.root.swarm();
     let home = device_and_inode(&swarm);
     let mut recorded_level = 0;
-    while local_manager.pause(until_tick(CHECK_INTERVAL)).await {
+    while node_runtime.pause(until_tick(CHECK_INTERVAL)).await {
         // If the disk was unmounted, don't write to the bare mount point.
         if home.is_none() || device_and_inode(&swarm) != home {
             continue;
         }
-        if let Err(error) = restore(&local_manager).await {
+        if let Err(error) = restore(&node_runtime).await {
             let error = chain_text(&error);
             tracing::warn!(%error, "failed to restore a deleted node file");
         }
-        if let Err(error) = record_level(&local_manager, &mut recorded_level) {
+        if let Err(error) = record_level(&node_runtime, &mut recorded_level) {
             // Without the level, the next start only has to ask the other managers for theirs.
             tracing::debug!(%error, "failed to record the feature level");
         }
     }
 }
 
-fn record_level(local_manager: &LocalManager, recorded: &mut u32) -> Result<(), NodeFileError> {
-    let (storage, manager) = (&local_manager.context.storage, local_manager.manager());
+fn record_level(node_runtime: &NodeRuntime, recorded: &mut u32) -> Result<(), NodeFileError> {
+    let (storage, manager) = (&node_runtime.context.storage, node_runtime.manager());
     let level = manager.map_or(0, |manager| manager.read(State::feature_level));
     if level > *recorded && storage.has_complete_files() {
         if level > storage.node_file()?.feature_level {
@@ -47,10 +47,10 @@ fn record_level(local_manager: &LocalManager, recorded: &mut u32) -> Result<(), 
     Ok(())
 }
 
-async fn restore(local_manager: &LocalManager) -> Result<(), MemberError> {
-    let LocalManager {
+async fn restore(node_runtime: &NodeRuntime) -> Result<(), MemberError> {
+    let NodeRuntime {
         context, tls, keys, ..
-    } = local_manager;
+    } = node_runtime;
     // 1. Wait until the init or join has written all of its files. It writes `node.pb` last.
     if !context.storage.has_complete_files() {
         return Ok(());

@@ -3,7 +3,7 @@
 mod addresses;
 mod certificate_store;
 mod file_keeper;
-pub(crate) mod local_manager;
+pub(crate) mod node_runtime;
 mod raft_join;
 mod role;
 mod supervisor;
@@ -23,7 +23,7 @@ use crate::{
     error::MemberError,
     files::node_file::{NodeFile, Phase},
     member::{
-        file_keeper::keep_files, local_manager::LocalManager, supervisor::Supervisor,
+        file_keeper::keep_files, node_runtime::NodeRuntime, supervisor::Supervisor,
         unlock_key::UnlockKeyFollower,
     },
 };
@@ -31,19 +31,19 @@ use crate::{
 pub(crate) struct Member {
     pub(crate) node_file: NodeFile,
     pub(crate) agent: Agent,
-    pub(crate) local_manager: Arc<LocalManager>,
+    pub(crate) node_runtime: Arc<NodeRuntime>,
     tasks: TaskTracker,
 }
 
 impl Member {
     /// Starts the agent. On a manager node, also starts the manager unless it is already running.
-    pub(crate) async fn start(local_manager: Arc<LocalManager>) -> Result<Member, MemberError> {
-        let context = &local_manager.context;
-        if !local_manager.is_manager() {
-            local_manager.clear_former_log().await?;
+    pub(crate) async fn start(node_runtime: Arc<NodeRuntime>) -> Result<Member, MemberError> {
+        let context = &node_runtime.context;
+        if !node_runtime.is_manager() {
+            node_runtime.clear_former_log().await?;
         } else if context.storage.node_file()?.phase() != Phase::JoiningRaft {
             // While the node is joining, the supervisor starts the manager in the background.
-            match local_manager.start().await {
+            match node_runtime.start_manager().await {
                 // The supervisor also starts the manager once its interface is up.
                 Err(error) if error.awaits_address() => {}
                 started => started?,
@@ -51,26 +51,26 @@ impl Member {
         }
         // Starting the manager may have changed `node.pb`.
         let node_file = context.storage.remember_node_file()?;
-        let agent = start_agent(&node_file, &local_manager)?;
+        let agent = start_agent(&node_file, &node_runtime)?;
         let tasks = TaskTracker::new();
         let follower = UnlockKeyFollower {
-            local_manager: Arc::clone(&local_manager),
+            node_runtime: Arc::clone(&node_runtime),
             renewals: agent.renewals(),
         };
         tasks.spawn(follower.run(context.changes.subscribe()));
         let supervisor = Supervisor {
-            local_manager: Arc::clone(&local_manager),
+            node_runtime: Arc::clone(&node_runtime),
             renewed: agent.renewed(),
         };
         tasks.spawn(supervisor.run());
-        tasks.spawn(Arc::clone(&local_manager).follow_addresses());
-        tasks.spawn(Arc::clone(&local_manager).keep_saved_keys());
-        tasks.spawn(Arc::clone(&local_manager).run_enrollment());
-        tasks.spawn(keep_files(Arc::clone(&local_manager)));
+        tasks.spawn(Arc::clone(&node_runtime).follow_addresses());
+        tasks.spawn(Arc::clone(&node_runtime).keep_saved_keys());
+        tasks.spawn(Arc::clone(&node_runtime).run_enrollment());
+        tasks.spawn(keep_files(Arc::clone(&node_runtime)));
         Ok(Member {
             node_file,
             agent,
-            local_manager,
+            node_runtime,
             tasks,
         })
     }
@@ -84,7 +84,7 @@ impl Member {
         addresses: Addresses,
         host: &Host,
     ) -> Result<String, ClusterError> {
-        let context = &self.local_manager.context;
+        let context = &self.node_runtime.context;
         let internal = |error: &(dyn std::error::Error + 'static)| {
             ClusterError::Internal(format!(
                 "swarm component could not be started: {}",
@@ -100,11 +100,11 @@ impl Member {
         file.log_void = false;
         let prepare = || {
             storage.write_node_file(&file)?;
-            self.local_manager.addresses.set(addresses, host);
-            self.local_manager.move_engine(false);
+            self.node_runtime.addresses.set(addresses, host);
+            self.node_runtime.move_engine(false);
             Ok(())
         };
-        if let Err(error) = self.local_manager.restart(prepare).await {
+        if let Err(error) = self.node_runtime.restart_manager(prepare).await {
             if matches!(error, MemberError::Manager(StartError::NothingToForce)) {
                 // Go back to trying to join the Raft group.
                 let restored = context.storage.change_node_file(|file| {
@@ -120,7 +120,7 @@ impl Member {
 
     /// Stops the background work.
     pub(crate) async fn stop_background_work(&self) {
-        self.local_manager.stopped.cancel();
+        self.node_runtime.stopped.cancel();
         self.tasks.close();
         self.tasks.wait().await;
     }
@@ -137,26 +137,26 @@ impl Member {
             self.agent.shutdown().await;
         }
         // The manager stops even if API requests still have a reference to it.
-        self.local_manager.stop().await;
+        self.node_runtime.stop_manager().await;
     }
 }
 
 fn start_agent(
     node_file: &NodeFile,
-    local_manager: &Arc<LocalManager>,
+    node_runtime: &Arc<NodeRuntime>,
 ) -> Result<Agent, MemberError> {
     let mut managers: Vec<ManagerAddress> = node_file.managers.iter().map(Into::into).collect();
-    if managers.is_empty() && local_manager.is_manager() {
-        let own = local_manager.addresses.get().advertise();
+    if managers.is_empty() && node_runtime.is_manager() {
+        let own = node_runtime.addresses.get().advertise();
         managers.extend(own.map(|own| ManagerAddress::new(&node_file.node_id, &own.to_string())));
     }
-    let context = &local_manager.context;
+    let context = &node_runtime.context;
     let config = AgentConfig {
         clock: Arc::clone(&context.clock),
-        tls: Arc::clone(&local_manager.tls),
+        tls: Arc::clone(&node_runtime.tls),
         managers,
-        store: Arc::clone(local_manager) as Arc<dyn IdentityStore>,
-        local_ca: Some(Arc::clone(local_manager) as Arc<dyn LocalCa>),
+        store: Arc::clone(node_runtime) as Arc<dyn IdentityStore>,
+        local_ca: Some(Arc::clone(node_runtime) as Arc<dyn LocalCa>),
         executor: Arc::clone(&context.executor),
         gate: context.gate.clone(),
         identities: Arc::clone(&context.identities),

@@ -11,7 +11,7 @@ use waxseal_manager::JoinCluster;
 use waxseal_raft_store::PRIVATE_FILE_MODE;
 
 use crate::{
-    context::DaemonContext, files::data_root::remove_durably, member::local_manager::LocalManager,
+    context::DaemonContext, files::data_root::remove_durably, member::node_runtime::NodeRuntime,
 };
 
 /// An empty file in the state directory. It exists from just before the request to become a voter
@@ -55,7 +55,7 @@ impl DaemonContext {
     }
 }
 
-impl LocalManager {
+impl NodeRuntime {
     pub(super) fn track_join(&self, join: &mut JoinCluster) {
         let context = Arc::clone(&self.context);
         *context.raft_join.tls.lock() = Arc::downgrade(&self.tls);

@@ -8,11 +8,11 @@ use waxseal_cluster::chain_text;
 use crate::{
     error::MemberError,
     files::{keys::new_raft_keys, node_file::Phase},
-    member::local_manager::LocalManager,
+    member::node_runtime::NodeRuntime,
     unlock::cluster_key::fetch_unlock_key,
 };
 
-impl LocalManager {
+impl NodeRuntime {
     /// Promotes this worker. With autolock, the manager's files are never written unencrypted.
     pub(super) async fn promote(
         &self,

@@ -17,7 +17,7 @@ use waxseal_wire::{
     waxseal::{MembersRequest, ReadIndexRequest},
 };
 
-use crate::{error::MemberError, member::local_manager::LocalManager};
+use crate::{error::MemberError, member::node_runtime::NodeRuntime};
 
 /// Initial delay before retrying a failed start. It doubles after each failure.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -31,7 +31,7 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Starts or stops the manager when a renewal changes the certificate's role.
 pub(super) struct Supervisor {
-    pub(super) local_manager: Arc<LocalManager>,
+    pub(super) node_runtime: Arc<NodeRuntime>,
     /// The agent's renewal counter.
     pub(super) renewed: watch::Receiver<u64>,
 }
@@ -44,7 +44,7 @@ impl Supervisor {
             self.renewed.mark_unchanged();
             let failed = match self.step(&mut leaderless).await {
                 Ok(()) => false,
-                Err(_) if self.local_manager.stopped.is_cancelled() => return,
+                Err(_) if self.node_runtime.stopped.is_cancelled() => return,
                 // Don't back off, so that the manager starts as soon as its interface is up.
                 Err(error) if error.awaits_address() => {
                     if !std::mem::replace(&mut has_waited, true) {
@@ -72,26 +72,26 @@ impl Supervisor {
                     }
                     backoff.reset();
                 }
-                () = self.local_manager.start_due.notified() => backoff.reset(),
+                () = self.node_runtime.start_due.notified() => backoff.reset(),
                 () = tokio::time::sleep(pause) => {}
-                () = self.local_manager.stopped.cancelled() => return,
+                () = self.node_runtime.stopped.cancelled() => return,
             }
         }
     }
 
     async fn step(&self, leaderless: &mut u32) -> Result<(), MemberError> {
-        let local_manager = &self.local_manager;
-        match (local_manager.is_manager(), local_manager.manager()) {
-            (true, None) => local_manager.start().await?,
+        let node_runtime = &self.node_runtime;
+        match (node_runtime.is_manager(), node_runtime.manager()) {
+            (true, None) => node_runtime.start_manager().await?,
             // A demotion stops the manager before it installs the worker certificate. This also
             // clears the error from an attempt to start the manager in between.
-            (false, _) => local_manager.stop().await,
+            (false, _) => node_runtime.stop_manager().await,
             (true, Some(manager)) => {
                 if *manager.raft.leader().borrow() == Leader::None {
                     *leaderless = leaderless.saturating_add(1);
                 } else {
                     *leaderless = 0;
-                    local_manager.left_behind.store(false, Ordering::Relaxed);
+                    node_runtime.left_behind.store(false, Ordering::Relaxed);
                 }
                 if *leaderless >= MAX_LEADERLESS_POLLS {
                     *leaderless = 0;
@@ -99,7 +99,7 @@ impl Supervisor {
                 }
             }
         }
-        local_manager.confirm_join().await;
+        node_runtime.confirm_join().await;
         Ok(())
     }
 
@@ -110,10 +110,10 @@ impl Supervisor {
             self.report_left_behind();
             return Ok(());
         }
-        let local_manager = &self.local_manager;
-        let others = local_manager.context.storage.node_file()?.other_managers();
+        let node_runtime = &self.node_runtime;
+        let others = node_runtime.context.storage.node_file()?.other_managers();
         let incarnation = manager.read(|state| state.cluster().map(|c| c.incarnation));
-        let raft_id = local_manager
+        let raft_id = node_runtime
             .keys
             .lock()
             .await
@@ -124,8 +124,8 @@ impl Supervisor {
         let Some((raft_id, incarnation)) = raft_id.zip(incarnation) else {
             return Ok(());
         };
-        let left_behind = &local_manager.left_behind;
-        match find_membership_status(&others, &local_manager.tls, raft_id, incarnation).await {
+        let left_behind = &node_runtime.left_behind;
+        match find_membership_status(&others, &node_runtime.tls, raft_id, incarnation).await {
             RaftMembershipStatus::Unknown => {}
             RaftMembershipStatus::Member => left_behind.store(false, Ordering::Relaxed),
             // Another warning already explains that the swarm has split and how to fix that.
@@ -135,7 +135,7 @@ impl Supervisor {
                 tracing::info!(
                     "the other managers removed this manager from the Raft group; joining again"
                 );
-                local_manager.prepare_rejoin(manager).await?;
+                node_runtime.prepare_rejoin(manager).await?;
                 return Box::pin(self.step(&mut 0)).await;
             }
         }
@@ -144,7 +144,7 @@ impl Supervisor {
 
     /// Logs a warning once, and shows it in the node's status for as long as the condition lasts.
     fn report_left_behind(&self) {
-        let left_behind = &self.local_manager.left_behind;
+        let left_behind = &self.node_runtime.left_behind;
         if !left_behind.swap(true, Ordering::Relaxed) {
             tracing::warn!(
                 "the swarm was recreated without this manager, for example with `docker swarm \

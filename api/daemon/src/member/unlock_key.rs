@@ -11,7 +11,7 @@ use waxseal_manager::Manager;
 use crate::{
     error::MemberError,
     files::node_file::NodeFile,
-    member::{local_manager::LocalManager, unlock::stores::NotStored},
+    member::{node_runtime::NodeRuntime, unlock::stores::NotStored},
     unlock::cluster_key::cluster_unlock_state,
 };
 
@@ -20,7 +20,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// Fallback polling interval, because installing a snapshot doesn't send change notifications.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
-impl LocalManager {
+impl NodeRuntime {
     /// Reseals the key file with the cluster's unlock key. [`UnlockKeyFollower`] then replaces the
     /// DEK and the TLS key.
     pub(crate) async fn apply_unlock_key(&self, manager: &Manager) -> Result<(), MemberError> {
@@ -73,7 +73,7 @@ impl LocalManager {
 
 /// Completes an unlock key change by resealing the log with a new DEK and renewing the TLS key.
 pub(super) struct UnlockKeyFollower {
-    pub(super) local_manager: Arc<LocalManager>,
+    pub(super) node_runtime: Arc<NodeRuntime>,
     pub(super) renewals: Renewals,
 }
 
@@ -91,23 +91,23 @@ impl UnlockKeyFollower {
             };
             tokio::select! {
                 () = cluster_changed(&mut changes) => {}
-                () = self.local_manager.started() => {}
+                () = self.node_runtime.started() => {}
                 () = tokio::time::sleep(pause) => {}
-                () = self.local_manager.stopped.cancelled() => return,
+                () = self.node_runtime.stopped.cancelled() => return,
             }
         }
     }
 
     async fn step(&self) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
-        let Some(manager) = self.local_manager.manager() else {
+        let Some(manager) = self.node_runtime.manager() else {
             return Ok(());
         };
-        self.local_manager.apply_unlock_key(&manager).await?;
-        let file = NodeFile::read(&self.local_manager.context.storage.node_file_path())?;
+        self.node_runtime.apply_unlock_key(&manager).await?;
+        let file = NodeFile::read(&self.node_runtime.context.storage.node_file_path())?;
         if file.is_some_and(|file| file.renewal_due) {
             self.renewals.request();
         }
-        let keys = &self.local_manager.keys;
+        let keys = &self.node_runtime.keys;
         let unfinished = keys.lock().await.unfinished_rotation();
         if let Some(dek) = unfinished {
             let sealing = dek.id();

@@ -135,7 +135,7 @@ fn host(page: &mut Page, daemon: &Daemon) {
 
 /// Adds metrics for this node, whatever its state.
 fn node(page: &mut Page, daemon: &Daemon, view: &View, manager: Option<&Manager>) {
-    let tls = view.local_manager.as_ref().map(|local| &local.tls);
+    let tls = view.node_runtime.as_ref().map(|local| &local.tls);
     let identity = tls.and_then(|tls| tls.identity());
     if let Some(identity) = &identity {
         let labels = [

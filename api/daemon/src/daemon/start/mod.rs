@@ -22,7 +22,7 @@ use crate::{
         keys::Keys,
         node_file::{NodeFile, Phase},
     },
-    member::{Member, local_manager::LocalManager},
+    member::{Member, node_runtime::NodeRuntime},
 };
 
 impl Daemon {
@@ -170,7 +170,7 @@ impl Daemon {
             }
             public => public?,
         };
-        Member::start(LocalManager::new(&self.context, keys, trust, credentials)?).await
+        Member::start(NodeRuntime::new(&self.context, keys, trust, credentials)?).await
     }
 
     fn handle_start_error(

@@ -36,13 +36,13 @@ pub(crate) fn expirations(view: &View) -> Vec<(&'static str, OffsetDateTime)> {
 
 /// Returns the earliest expiration in this node's chain.
 pub(crate) fn node_expiration(view: &View) -> Option<OffsetDateTime> {
-    let tls = &view.local_manager.as_ref()?.tls;
+    let tls = &view.node_runtime.as_ref()?.tls;
     Some(tls.credentials()?.not_after(&tls.trust()))
 }
 
 /// Returns how much time this node has to renew its certificate, unless that isn't valid yet.
 pub(super) fn renewal_deadline(view: &View, now: OffsetDateTime) -> Option<Deadline> {
-    let credentials = view.local_manager.as_ref()?.tls.credentials()?;
+    let credentials = view.node_runtime.as_ref()?.tls.credentials()?;
     let (start, end) = (credentials.identity().not_before, node_expiration(view)?);
     (start <= now).then(|| Deadline {
         left: end - now,
@@ -55,7 +55,7 @@ fn known_cas(view: &View) -> Vec<ClusterCa> {
     let mut cas = view
         .manager()
         .map_or_else(Vec::new, |manager| manager.read(State::cas));
-    let Some(local) = &view.local_manager else {
+    let Some(local) = &view.node_runtime else {
         return cas;
     };
     let (credentials, trust) = (local.tls.credentials(), local.tls.trust());

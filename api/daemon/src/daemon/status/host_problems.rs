@@ -72,7 +72,7 @@ impl Daemon {
         }
         problems.extend(authorization_problem(&engine.authorization_plugins));
         problems.extend(engine.unreachable.iter().filter_map(unreachable_engine));
-        if let Some((source, local)) = engine.other_source.zip(view.local_manager.as_ref()) {
+        if let Some((source, local)) = engine.other_source.zip(view.node_runtime.as_ref()) {
             problems.extend(local.addresses.source_problem(source));
         }
         problems

@@ -19,7 +19,7 @@ impl Daemon {
         let mut problems = Vec::from_iter(view.failure.clone());
         problems.extend(self.state_detail(view).map(Problem::from));
         problems.extend(expiry::problems(view, self.now()));
-        if let Some(local) = &view.local_manager {
+        if let Some(local) = &view.node_runtime {
             problems.extend(local.address_problem());
             problems.extend(local.start_error().map(|error| Problem {
                 text: format!("this node's manager is not running: {error}"),

@@ -95,7 +95,7 @@ impl Daemon {
                 .flat_map(|gate| gate.container_problems().borrow().clone())
                 .collect(),
             serves_metrics: has_metrics_address && self.context.metrics_error.lock().is_none(),
-            advertised: (self.view().local_manager.as_ref()).and_then(|it| it.advertised()),
+            advertised: (self.view().node_runtime.as_ref()).and_then(|it| it.advertised()),
             ..NodeReport::default()
         }
     }
@@ -103,7 +103,7 @@ impl Daemon {
     /// Returns the reason that this worker couldn't become a manager, if it knows one.
     fn promotion_problem(&self) -> Option<Problem> {
         let (view, config) = (self.view(), &self.context.config);
-        let local = view.local_manager.as_ref().filter(|it| !it.is_manager())?;
+        let local = view.node_runtime.as_ref().filter(|it| !it.is_manager())?;
         let disk = disk_space::problem(
             &*config.disk,
             &config.data_root,

@@ -10,7 +10,7 @@ use waxseal_cluster::{
 };
 use waxseal_manager::Manager;
 
-use crate::member::local_manager::LocalManager;
+use crate::member::node_runtime::NodeRuntime;
 
 /// The part of [`Control`](crate::daemon::Control) that is visible to readers.
 #[derive(Clone)]
@@ -21,7 +21,7 @@ pub(crate) struct View {
     pub(crate) node_id: String,
     /// The advertised address of a node that isn't running. See [`View::address`].
     pub(crate) node_addr: String,
-    pub(crate) local_manager: Option<Arc<LocalManager>>,
+    pub(crate) node_runtime: Option<Arc<NodeRuntime>>,
     pub(crate) agent: Option<tokio::sync::watch::Receiver<waxseal_agent::AgentStatus>>,
     pub(crate) remotes: Vec<(String, String)>,
 
@@ -33,12 +33,12 @@ pub(crate) struct View {
 
 impl View {
     pub(crate) fn manager(&self) -> Option<Arc<Manager>> {
-        self.local_manager.as_ref()?.manager()
+        self.node_runtime.as_ref()?.manager()
     }
 
     /// Returns the advertised address without its port, or an empty string if it's unknown.
     pub(crate) fn address(&self) -> String {
-        let local = self.local_manager.as_ref();
+        let local = self.node_runtime.as_ref();
         let address = local.and_then(|local| local.addresses.get().advertise());
         address.map_or_else(|| self.node_addr.clone(), |it| it.ip().to_string())
     }
@@ -59,15 +59,15 @@ impl View {
 
     /// Returns true if this node has the manager role, even if the manager is not running.
     pub(crate) fn is_manager(&self) -> bool {
-        self.local_manager
+        self.node_runtime
             .as_ref()
-            .is_some_and(|local_manager| local_manager.is_manager())
+            .is_some_and(|node_runtime| node_runtime.is_manager())
     }
 
     /// Returns a problem if the cluster was recreated without this manager.
     pub(crate) fn left_behind(&self) -> Option<Problem> {
-        let local_manager = self.local_manager.as_ref();
-        let manager = local_manager.filter(|it| it.is_left_behind())?.manager()?;
+        let node_runtime = self.node_runtime.as_ref();
+        let manager = node_runtime.filter(|it| it.is_left_behind())?.manager()?;
         // Until all managers of a takeover have joined, this one may have the latest changes.
         let is_awaited =
             |node: &Arc<Node>| node.role() == NodeRole::Manager && node.manager_status.is_none();
@@ -93,7 +93,7 @@ impl View {
 
             node_id: String::new(),
             node_addr: String::new(),
-            local_manager: None,
+            node_runtime: None,
             agent: None,
             remotes: Vec::new(),
 

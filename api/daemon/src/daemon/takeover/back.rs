@@ -38,7 +38,7 @@ use super::{
 };
 use crate::{
     config::DaemonConfig, context::DaemonContext, error::AnyError, files::keys::Keys,
-    member::local_manager::LocalManager, storage::NodeStorage,
+    member::node_runtime::NodeRuntime, storage::NodeStorage,
 };
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -187,14 +187,14 @@ async fn check_join_address(
 /// Advances the way back on a confirmed manager. Returns the first stock manager once this host
 /// must hand over its engine.
 pub(super) async fn await_turn(
-    local_manager: &LocalManager,
+    node_runtime: &NodeRuntime,
     manager: &Manager,
     gate: &Gate,
     activity: &Activity,
 ) -> Result<Option<(String, String)>, AnyError> {
     let (context, file) = (
-        &local_manager.context,
-        local_manager.context.storage.node_file()?,
+        &node_runtime.context,
+        node_runtime.context.storage.node_file()?,
     );
     let first = |state: &State| state.takeover().map(|it| it.first_to_return.clone());
     if manager.read(first).as_ref() == Some(&file.node_id) {
@@ -212,7 +212,7 @@ pub(super) async fn await_turn(
         let address = |node: &Node| Some((node.id.clone(), node.manager_status.clone()?.addr));
         others.filter_map(|node| address(node)).collect()
     });
-    let trust = local_manager.tls.trust();
+    let trust = node_runtime.tls.trust();
     let find_stock_manager = async || {
         let probes = others.iter().map(|peer| {
             probe(
@@ -229,7 +229,7 @@ pub(super) async fn await_turn(
         index.map(|index| others[index].clone())
     };
     if find_stock_manager().await.is_some() {
-        await_join_address(local_manager, &file.cluster_id).await?;
+        await_join_address(node_runtime, &file.cluster_id).await?;
         // That manager's host may have been lost during the wait.
         return Ok(find_stock_manager().await);
     }
@@ -276,8 +276,8 @@ fn workers_to_release(state: &State) -> Option<String> {
 }
 
 /// Waits briefly for the stock manager through which this host's engine will join the Raft group.
-async fn await_join_address(local_manager: &LocalManager, cluster_id: &str) -> io::Result<()> {
-    let (context, trust) = (&local_manager.context, local_manager.tls.trust());
+async fn await_join_address(node_runtime: &NodeRuntime, cluster_id: &str) -> io::Result<()> {
+    let (context, trust) = (&node_runtime.context, node_runtime.tls.trust());
     let Some(address) = Progress::read(&context.storage)?
         .and_then(|progress| join_address(&context.storage, &progress))
     else {

@@ -39,7 +39,7 @@ use crate::{
     daemon::{Control, Daemon, status::view::View},
     error::{AnyError, MemberError, internal},
     files::{keys::Keys, node_file::Phase},
-    member::{Member, local_manager::LocalManager},
+    member::{Member, node_runtime::NodeRuntime},
 };
 
 /// How often a manager checks whether a move needs it.
@@ -194,7 +194,7 @@ impl Daemon {
     }
 
     /// Performs the steps of a move that need a running member, on a host that was taken over.
-    pub(super) fn follow_moves(self: &Arc<Daemon>, local_manager: &Arc<LocalManager>) {
+    pub(super) fn follow_moves(self: &Arc<Daemon>, node_runtime: &Arc<NodeRuntime>) {
         let (Ok(gate), Ok(Some(progress))) = (self.gate(), Progress::read(&self.context.storage))
         else {
             return;
@@ -202,13 +202,13 @@ impl Daemon {
         if progress.step() != Step::Taken || progress.node_id != self.view().node_id {
             return;
         }
-        let (daemon, local_manager) = (Arc::downgrade(self), Arc::clone(local_manager));
+        let (daemon, node_runtime) = (Arc::downgrade(self), Arc::clone(node_runtime));
         tokio::spawn(async move {
-            while local_manager.pause(FOLLOW_INTERVAL).await
+            while node_runtime.pause(FOLLOW_INTERVAL).await
                 && let Some(daemon) = daemon.upgrade()
             {
-                let round = daemon.follow_move(&local_manager, &gate, progress.clone());
-                if let Some(Err(error)) = local_manager.stopped.run_until_cancelled(round).await {
+                let round = daemon.follow_move(&node_runtime, &gate, progress.clone());
+                if let Some(Err(error)) = node_runtime.stopped.run_until_cancelled(round).await {
                     daemon.activity.failed(&*error);
                 }
             }
@@ -217,23 +217,23 @@ impl Daemon {
 
     async fn follow_move(
         self: &Arc<Daemon>,
-        local_manager: &Arc<LocalManager>,
+        node_runtime: &Arc<NodeRuntime>,
         gate: &Arc<Gate>,
         mut progress: Progress,
     ) -> Result<(), AnyError> {
         let last_log = LastLog::new(&StockFiles::new(&progress.engine_dir));
-        let Some(manager) = local_manager.manager() else {
-            if !local_manager.is_manager() {
+        let Some(manager) = node_runtime.manager() else {
+            if !node_runtime.is_manager() {
                 self.activity.clear();
                 return Ok(last_log.remove()?);
             }
             self.activity.switching("joining the other managers");
-            let Some(error) = local_manager.start_error() else {
+            let Some(error) = node_runtime.start_error() else {
                 return Ok(());
             };
             if self.new_run(Arc::clone(gate)).has_lost_leader().await {
                 // Stopping the member cancels this task.
-                tokio::spawn(Arc::clone(self).look_for_leader(Arc::clone(local_manager)));
+                tokio::spawn(Arc::clone(self).look_for_leader(Arc::clone(node_runtime)));
             }
             return Err(error.into());
         };
@@ -253,7 +253,7 @@ impl Daemon {
             self.activity.clear();
             return Ok(StockFiles::new(&progress.engine_dir).unblock_new_swarm()?);
         }
-        let first = back::await_turn(local_manager, &manager, gate, &self.activity).await?;
+        let first = back::await_turn(node_runtime, &manager, gate, &self.activity).await?;
         // The way back may have been canceled in the meantime.
         let Some(first) = first.filter(|_| manager.read(has_confirmed)) else {
             return Ok(());
@@ -264,8 +264,7 @@ impl Daemon {
         let renewal =
             block_in_place(|| release::prepare(&self.context, &self.activity, &state, &progress))?;
         let mut control = self.control.lock().await;
-        if matches!(&*control, Control::Member(it) if Arc::ptr_eq(&it.local_manager, local_manager))
-        {
+        if matches!(&*control, Control::Member(it) if Arc::ptr_eq(&it.node_runtime, node_runtime)) {
             progress.save(&self.context.storage, Step::Returning)?;
             if let Control::Member(member) = std::mem::replace(&mut *control, Control::Inactive) {
                 self.begin_release(
@@ -280,9 +279,9 @@ impl Daemon {
     }
 
     /// Gives up joining a manager that no longer responds, and waits for any other manager.
-    async fn look_for_leader(self: Arc<Daemon>, local_manager: Arc<LocalManager>) {
+    async fn look_for_leader(self: Arc<Daemon>, node_runtime: Arc<NodeRuntime>) {
         let mut control = self.control.lock().await;
-        if matches!(&*control, Control::Member(it) if Arc::ptr_eq(&it.local_manager, &local_manager))
+        if matches!(&*control, Control::Member(it) if Arc::ptr_eq(&it.node_runtime, &node_runtime))
             && let Ok(gate) = self.gate()
             && let Some(progress) = self.interrupt_run(&mut control).await
         {

@@ -150,7 +150,7 @@ impl Daemon {
         match std::mem::replace(control, Control::Inactive) {
             Control::Joining { cancel, task } => cancel_join(cancel, task).await,
             Control::Member(member) => {
-                let keys = member.local_manager.keys.lock().await;
+                let keys = member.node_runtime.keys.lock().await;
                 self.activity
                     .set_key(keys.unlock_key().map(UnlockKey::duplicate));
                 drop(keys);
@@ -401,7 +401,7 @@ impl Recovery {
         let file = daemon.context.storage.node_file()?;
         let is_joining = !daemon.is_moving();
         // A lost manager's address may have been redirected, so let the first attempt finish.
-        let local = daemon.view().local_manager.clone();
+        let local = daemon.view().node_runtime.clone();
         let has_leader_left = file.managers.iter().all(|it| self.is_lost(&it.node_id))
             && local.is_some_and(|it| it.start_error().is_some());
         let has_final_copy = progress.step() == Step::Stopping && !has_log;

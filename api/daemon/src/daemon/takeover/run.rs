@@ -50,7 +50,7 @@ use crate::{
         keys::{Keys, new_raft_keys},
         node_file::{ManagerAddress, Phase},
     },
-    member::{Member, local_manager::LocalManager},
+    member::{Member, node_runtime::NodeRuntime},
     storage::NodeStorage,
 };
 
@@ -563,20 +563,20 @@ impl Run {
                 }
             },
         };
-        let local_manager = LocalManager::new(context, keys, trust, credentials)?;
+        let node_runtime = NodeRuntime::new(context, keys, trust, credentials)?;
         if let Some(state) = state {
             let storage = &context.storage;
             storage
                 .change_node_file(|file| (file.managers, file.log_void) = (Vec::new(), false))?;
-            local_manager.start_first(Start::Restore(state)).await?;
+            node_runtime.start_first(Start::Restore(state)).await?;
         }
         let started = async {
             progress.save(&context.storage, Step::Taken)?;
-            Ok::<_, AnyError>(Member::start(Arc::clone(&local_manager)).await?)
+            Ok::<_, AnyError>(Member::start(Arc::clone(&node_runtime)).await?)
         };
         let member = started.await;
         if member.is_err() {
-            local_manager.stop().await;
+            node_runtime.stop_manager().await;
         }
         member
     }

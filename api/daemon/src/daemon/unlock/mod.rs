@@ -58,7 +58,7 @@ impl Daemon {
         match control {
             Control::Locked { .. } => Ok(()),
             Control::Inactive => Err(ClusterError::NotInSwarm),
-            Control::Member(member) if member.local_manager.is_manager() => {
+            Control::Member(member) if member.node_runtime.is_manager() => {
                 Err(ClusterError::NotLocked)
             }
             _ => Err(ClusterError::NotManager),

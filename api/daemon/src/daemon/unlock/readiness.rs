@@ -79,10 +79,10 @@ impl Daemon {
     /// Waits until this node is unlockable, if it just became a manager with autolock enabled.
     pub(crate) async fn wait_until_self_unlockable(&self) -> Result<(), ClusterError> {
         let view = self.view();
-        let Some((local_manager, manager)) = view.local_manager.as_ref().zip(view.manager()) else {
+        let Some((node_runtime, manager)) = view.node_runtime.as_ref().zip(view.manager()) else {
             return Ok(());
         };
-        if local_manager.held_key().await.key.is_none() {
+        if node_runtime.held_key().await.key.is_none() {
             return Ok(());
         }
         catch_up(&manager).await;

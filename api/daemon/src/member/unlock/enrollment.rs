@@ -21,7 +21,7 @@ use super::{
 };
 use crate::{
     files::node_file::NodeFile,
-    member::local_manager::LocalManager,
+    member::node_runtime::NodeRuntime,
     unlock::{UnlockMethod, cluster_key::cluster_unlock_state},
 };
 
@@ -36,7 +36,7 @@ struct EnrollmentRecord {
     secret: UnlockKey,
 }
 
-impl LocalManager {
+impl NodeRuntime {
     /// Keeps the enrollment up to date until the member stops.
     pub(crate) async fn run_enrollment(self: Arc<Self>) {
         let mut followed = self.key_followed.subscribe();

@@ -20,7 +20,7 @@ use super::{
     stores::{NotStored, Store, catch_up, plan_keys},
 };
 use crate::{
-    member::local_manager::LocalManager,
+    member::node_runtime::NodeRuntime,
     unlock::{UnlockMethod, UnlockSettings, cluster_key::cluster_unlock_state},
 };
 
@@ -53,7 +53,7 @@ struct CommandCheck {
 /// This manager's state lags behind the cluster, so the check must be repeated later.
 struct Behind;
 
-impl LocalManager {
+impl NodeRuntime {
     pub(crate) async fn keep_saved_keys(self: Arc<Self>) {
         let mut live = self.context.config.live.clone();
         let mut followed = self.key_followed.subscribe();

@@ -6,9 +6,9 @@ use std::sync::{Arc, atomic::Ordering};
 use tokio::{sync::Mutex, time::timeout};
 use waxseal_manager::UnlockTest;
 
-use crate::{member::local_manager::LocalManager, unlock::UnlockMethod};
+use crate::{member::node_runtime::NodeRuntime, unlock::UnlockMethod};
 
-impl LocalManager {
+impl NodeRuntime {
     /// Concurrent callers share one run, which holds `running`. A slow run continues in the
     /// background, and causes a warning until it ends.
     pub(crate) async fn probe(self: Arc<Self>, running: Arc<Mutex<()>>) {

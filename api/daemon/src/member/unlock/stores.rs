@@ -30,7 +30,7 @@ use waxseal_raft_store::{Disk, OpenMode};
 
 use super::state::MAX_STORED_KEYS;
 use crate::{
-    member::local_manager::LocalManager,
+    member::node_runtime::NodeRuntime,
     unlock::failed,
     unlock::{
         CommandLine, KeyLocation, UnlockMethod, UnlockSettings, cluster_key::cluster_unlock_state,
@@ -72,7 +72,7 @@ impl UnlockSettings {
     }
 }
 
-impl LocalManager {
+impl NodeRuntime {
     pub(super) fn unlock_settings(&self) -> UnlockSettings {
         self.context.config.live.borrow().unlock.clone()
     }

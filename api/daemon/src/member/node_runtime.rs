@@ -1,4 +1,4 @@
-//! This node's manager, which starts on promotion and stops on demotion.
+//! Owns a member's keys and addresses, and starts and stops its manager as its role changes.
 
 use std::{
     sync::{
@@ -36,8 +36,9 @@ use crate::{
     },
 };
 
-/// Owns the node's keys and its manager, if one is running.
-pub(crate) struct LocalManager {
+/// What a member's background tasks share, on workers and managers: the node's keys, its addresses,
+/// and its manager, if one is running.
+pub(crate) struct NodeRuntime {
     pub(crate) context: Arc<DaemonContext>,
     pub(crate) tls: Arc<LiveTls>,
     /// Every change to the node's keys goes through this lock.
@@ -73,13 +74,13 @@ pub(crate) struct LocalManager {
     pub(crate) stopped: CancellationToken,
 }
 
-impl LocalManager {
+impl NodeRuntime {
     pub(crate) fn new(
         context: &Arc<DaemonContext>,
         keys: Keys,
         trust: TrustBundle,
         credentials: Arc<NodeCredentials>,
-    ) -> Result<Arc<LocalManager>, MemberError> {
+    ) -> Result<Arc<NodeRuntime>, MemberError> {
         let is_manager = credentials.identity().role == Role::Manager;
         let issuers = match keys.issuers(&trust) {
             Err(error @ KeysError::Issuers { .. }) if is_manager => {
@@ -94,7 +95,7 @@ impl LocalManager {
         // A manager switches to the rules in its state once that is loaded.
         tls.set_issuer_rules(issuers);
         Keys::load_history(&context.storage.root.swarm(), &tls);
-        Ok(Arc::new(LocalManager {
+        Ok(Arc::new(NodeRuntime {
             context: Arc::clone(context),
             tls,
             keys: Mutex::new(keys),
@@ -147,7 +148,7 @@ impl LocalManager {
     ///
     /// # Errors
     /// Returns a [`MemberError`] and leaves the manager stopped.
-    pub(crate) async fn start(&self) -> Result<(), MemberError> {
+    pub(crate) async fn start_manager(&self) -> Result<(), MemberError> {
         let _turn = self.turn.lock().await;
         match self.manager() {
             Some(_) => Ok(()),
@@ -187,7 +188,7 @@ impl LocalManager {
     ///
     /// # Errors
     /// Returns a [`MemberError`] and leaves the manager stopped. The next start uses the log as is.
-    pub(crate) async fn restart(
+    pub(crate) async fn restart_manager(
         &self,
         prepare: impl FnOnce() -> Result<(), MemberError>,
     ) -> Result<(), MemberError> {
@@ -262,7 +263,7 @@ impl LocalManager {
 
     async fn launch(&self, start: Start) -> Result<(), MemberError> {
         let is_new_cluster = matches!(start, Start::ForceNew);
-        let started = self.start_manager(start).await;
+        let started = self.open_manager(start).await;
         *self.trouble.lock() = started
             .as_ref()
             .err()
@@ -284,7 +285,7 @@ impl LocalManager {
         Ok(())
     }
 
-    async fn start_manager(&self, start: Start) -> Result<Manager, MemberError> {
+    async fn open_manager(&self, start: Start) -> Result<Manager, MemberError> {
         self.check_log(&start)?;
         let file = self.context.storage.node_file()?;
         let config = self.config(&*self.keys.lock().await, &file)?;
@@ -360,7 +361,7 @@ impl LocalManager {
     }
 
     /// Stops the manager if it is running. Afterward, nothing reads or writes its log.
-    pub(crate) async fn stop(&self) {
+    pub(crate) async fn stop_manager(&self) {
         drop(self.keep_stopped().await);
     }
 
@@ -405,7 +406,7 @@ impl LocalManager {
     }
 }
 
-impl LocalCa for LocalManager {
+impl LocalCa for NodeRuntime {
     fn own_manager(&self) -> Option<ManagerAddress> {
         let manager = self.manager()?;
         let own = manager.loopback_address()?;
