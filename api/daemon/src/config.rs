@@ -13,7 +13,7 @@ use waxseal_sources::Programs;
 
 use crate::{
     sockets::{metrics_address::MetricsAddress, tls::TlsFiles},
-    unlock::UnlockSettings,
+    unlock_methods::UnlockSettings,
 };
 
 /// A daemon's validated configuration. The flags are in `waxseal daemon --help`.

@@ -15,7 +15,7 @@ use crate::{
     config::DaemonConfig,
     files::{data_root::DataRoot, node_file::NodeFile},
     storage::NodeStorage,
-    unlock::{UnlockMethodStates, history::UnlockHistory},
+    unlock_methods::{UnlockMethodStates, history::UnlockHistory},
 };
 
 /// Number of changes that a slow subscriber can fall behind before it gets a lag error.

@@ -18,7 +18,7 @@ use waxseal_raft_store::StoreError;
 use crate::{
     address::AddressError,
     files::{keys::KeysError, node_file::NodeFileError},
-    unlock::cluster_key::FetchKeyError,
+    unlock_methods::cluster_key::FetchKeyError,
 };
 
 /// An error while starting a member or changing its role.

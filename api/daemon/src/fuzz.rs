@@ -8,7 +8,7 @@ use waxseal_ca::{BundleDigest, Checkpoint, IssuerRules, TrustFloor};
 use crate::{
     address::{Addresses, Host, OlderEngine, interfaces},
     files::{issuer_rules, node_file::NodeFile},
-    unlock::history,
+    unlock_methods::history,
 };
 
 /// Reads `node.pb`, and encodes it again.

@@ -9,7 +9,7 @@
 // The host's files and sockets, and the sources of the unlock key.
 mod files;
 mod sockets;
-mod unlock;
+mod unlock_methods;
 
 // The node's addresses and the daemon's settings.
 mod address;
@@ -49,7 +49,7 @@ pub use sockets::{
     metrics_address::{InvalidMetricsAddress, MetricsAddress},
     tls::{TlsError, TlsFiles},
 };
-pub use unlock::{CommandLine, CommandLineError, KeyLocation, UnlockSettings};
+pub use unlock_methods::{CommandLine, CommandLineError, KeyLocation, UnlockSettings};
 /// The warning about an engine's authorization plugins, for commands that inspect the engine.
 pub use waxseal_api::{
     authorization_problem,

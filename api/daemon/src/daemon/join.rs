@@ -25,7 +25,7 @@ use crate::{
         node_file::{NodeFile, Phase},
     },
     member::{Member, node_runtime::NodeRuntime},
-    unlock::cluster_key::fetch_unlock_key,
+    unlock_methods::cluster_key::fetch_unlock_key,
 };
 
 const NO_TOKEN: &str =

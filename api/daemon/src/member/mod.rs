@@ -7,8 +7,8 @@ pub(crate) mod node_runtime;
 mod raft_join;
 mod role;
 mod supervisor;
-pub(crate) mod unlock;
 mod unlock_key;
+pub(crate) mod unlock_upkeep;
 
 use std::sync::Arc;
 

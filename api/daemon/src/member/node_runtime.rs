@@ -32,7 +32,7 @@ use crate::{
     },
     member::{
         addresses::CurrentAddresses,
-        unlock::state::{EnrollmentTimes, StoreHistory},
+        unlock_upkeep::state::{EnrollmentTimes, StoreHistory},
     },
 };
 

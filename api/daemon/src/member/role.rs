@@ -9,7 +9,7 @@ use crate::{
     error::MemberError,
     files::{keys::new_raft_keys, node_file::Phase},
     member::node_runtime::NodeRuntime,
-    unlock::cluster_key::fetch_unlock_key,
+    unlock_methods::cluster_key::fetch_unlock_key,
 };
 
 impl NodeRuntime {

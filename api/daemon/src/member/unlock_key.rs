@@ -11,8 +11,8 @@ use waxseal_manager::Manager;
 use crate::{
     error::MemberError,
     files::node_file::NodeFile,
-    member::{node_runtime::NodeRuntime, unlock::stores::NotStored},
-    unlock::cluster_key::cluster_unlock_state,
+    member::{node_runtime::NodeRuntime, unlock_upkeep::stores::NotStored},
+    unlock_methods::cluster_key::cluster_unlock_state,
 };
 
 /// Delay before retrying a failed key change.

@@ -28,7 +28,7 @@ use waxseal_engine::Gate;
 use waxseal_manager::{Leader, Manager};
 
 use self::view::View;
-use crate::{daemon::Daemon, unlock::UnlockMethod};
+use crate::{daemon::Daemon, unlock_methods::UnlockMethod};
 
 impl Daemon {
     /// Returns this manager's view of the Raft group.

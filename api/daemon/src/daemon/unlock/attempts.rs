@@ -9,9 +9,9 @@ use waxseal_cluster::{Backoff, chain_text};
 
 use crate::{
     daemon::{Control, Daemon},
-    member::unlock::peers::PeersError,
-    unlock::failed,
-    unlock::{UnlockMethod, UnlockSettings},
+    member::unlock_upkeep::peers::PeersError,
+    unlock_methods::failed,
+    unlock_methods::{UnlockMethod, UnlockSettings},
 };
 
 /// Delay after the first failed round. It doubles after each further failure.

@@ -15,7 +15,7 @@ use crate::{
     daemon::{Control, Daemon},
     error::internal,
     files::keys::Keys,
-    unlock::UnlockMethod,
+    unlock_methods::UnlockMethod,
 };
 
 /// Delay after an incorrect unlock key.

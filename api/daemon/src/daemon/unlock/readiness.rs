@@ -9,7 +9,7 @@ use waxseal_cluster::{
     trust::{peer_unlock, unlock_key},
 };
 
-use crate::{daemon::Daemon, member::unlock::stores::catch_up};
+use crate::{daemon::Daemon, member::unlock_upkeep::stores::catch_up};
 
 /// Long enough for every manager to commit a few log entries.
 const TIMEOUT: Duration = Duration::from_secs(20);

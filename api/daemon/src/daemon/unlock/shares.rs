@@ -9,7 +9,7 @@ use waxseal_autolock::{
 };
 use zeroize::Zeroizing;
 
-use crate::{daemon::Daemon, error::internal, files::keys::Keys, unlock::UnlockMethod};
+use crate::{daemon::Daemon, error::internal, files::keys::Keys, unlock_methods::UnlockMethod};
 
 impl Daemon {
     /// Adds a share, which is kept in memory, and unlocks the manager once there are enough.

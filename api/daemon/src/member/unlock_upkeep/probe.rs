@@ -6,7 +6,7 @@ use std::sync::{Arc, atomic::Ordering};
 use tokio::{sync::Mutex, time::timeout};
 use waxseal_manager::UnlockTest;
 
-use crate::{member::node_runtime::NodeRuntime, unlock::UnlockMethod};
+use crate::{member::node_runtime::NodeRuntime, unlock_methods::UnlockMethod};
 
 impl NodeRuntime {
     /// Concurrent callers share one run, which holds `running`. A slow run continues in the

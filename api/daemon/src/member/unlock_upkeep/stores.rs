@@ -31,8 +31,8 @@ use waxseal_raft_store::{Disk, OpenMode};
 use super::state::MAX_STORED_KEYS;
 use crate::{
     member::node_runtime::NodeRuntime,
-    unlock::failed,
-    unlock::{
+    unlock_methods::failed,
+    unlock_methods::{
         CommandLine, KeyLocation, UnlockMethod, UnlockSettings, cluster_key::cluster_unlock_state,
         command, running_save::RunningSave,
     },

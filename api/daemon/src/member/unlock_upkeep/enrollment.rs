@@ -22,7 +22,7 @@ use super::{
 use crate::{
     files::node_file::NodeFile,
     member::node_runtime::NodeRuntime,
-    unlock::{UnlockMethod, cluster_key::cluster_unlock_state},
+    unlock_methods::{UnlockMethod, cluster_key::cluster_unlock_state},
 };
 
 /// Maximum interval between checks.
@@ -85,7 +85,7 @@ impl NodeRuntime {
             Err(error) => {
                 self.report_unlock_problem(
                     UnlockMethod::Peers,
-                    Some(crate::unlock::failed(chain_text(&error))),
+                    Some(crate::unlock_methods::failed(chain_text(&error))),
                 );
                 return RETRY_INTERVAL;
             }

@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use tokio::sync::OnceCell;
 use waxseal_autolock::UnlockKey;
 
-use crate::unlock::UnlockMethod;
+use crate::unlock_methods::UnlockMethod;
 
 /// Maximum number of keys in a store; `SavedKeys::parse` rejects more.
 pub(super) const MAX_STORED_KEYS: usize = 8;

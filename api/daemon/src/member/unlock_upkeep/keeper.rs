@@ -21,7 +21,7 @@ use super::{
 };
 use crate::{
     member::node_runtime::NodeRuntime,
-    unlock::{UnlockMethod, UnlockSettings, cluster_key::cluster_unlock_state},
+    unlock_methods::{UnlockMethod, UnlockSettings, cluster_key::cluster_unlock_state},
 };
 
 /// Interval between checks of the key file.
