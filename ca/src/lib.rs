@@ -98,7 +98,7 @@ pub use x509::validity::{CaKind, CaValidity};
 
 /// How far `not_before` is backdated in leaves and roots, which is also how far a peer's clock may
 /// lag. Matches swarmkit's `CertBackdate`.
-pub const BACKDATE: std::time::Duration = std::time::Duration::from_secs(60 * 60);
+pub const BACKDATE: std::time::Duration = std::time::Duration::from_hours(1);
 
 /// Server name used to verify a manager for sessions and renewals.
 pub const MANAGER_SERVER_NAME: &str = "swarm-manager";

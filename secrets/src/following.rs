@@ -165,8 +165,8 @@ fn first_term(text: &str) -> Option<(Duration, &str)> {
         "ms" => Duration::from_millis(1),
         "s" => Duration::from_secs(1),
         "m" => Duration::from_secs(60),
-        "h" => Duration::from_secs(3600),
-        "d" => Duration::from_secs(24 * 3600),
+        "h" => Duration::from_hours(1),
+        "d" => Duration::from_hours(24),
         _ => return None,
     };
     Some((unit.saturating_mul(number.parse().ok()?), rest))

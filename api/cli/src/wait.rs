@@ -18,7 +18,7 @@ use crate::{
 /// The default polling interval, the same as in the Docker CLI.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Without a timeout, how long requests can keep failing. It covers a restart of the daemon.
-const OUTAGE_TIMEOUT: Duration = Duration::from_secs(120);
+const OUTAGE_TIMEOUT: Duration = Duration::from_mins(2);
 /// How long after the deadline a check can still finish.
 const LAST_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 

@@ -111,7 +111,7 @@ async fn a_stalled_request_head_times_out() {
     // The timeout doesn't apply to a long-lived stream.
     let mut events = server.connect().await;
     exchange(&mut events, "GET /events HTTP/1.1\r\nHost: x\r\n\r\n").await;
-    let an_hour = Duration::from_secs(60 * 60);
+    let an_hour = Duration::from_hours(1);
     for stream in [&mut silent, &mut begun, &mut idle] {
         let mut rest = Vec::new();
         let closed = tokio::time::timeout(an_hour, stream.read_to_end(&mut rest));

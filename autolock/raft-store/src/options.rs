@@ -73,7 +73,7 @@ impl Default for LogLimits {
             read_bytes: 256 << 10,
             reserve_bytes: 1 << 20,
             prepare_in_background: true,
-            copy_time: Duration::from_secs(5 * 60),
+            copy_time: Duration::from_mins(5),
         }
     }
 }

@@ -132,7 +132,7 @@ mod tests {
     use crate::node::role::Role;
     use crate::test_roots::{NOW, foreign_params, foreign_root, leaf, profile};
 
-    const DAY: Duration = Duration::from_secs(86_400);
+    const DAY: Duration = Duration::from_hours(24);
 
     fn generated() -> RootAuthority {
         RootAuthority::generate(NOW).unwrap()

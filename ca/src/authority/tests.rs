@@ -10,7 +10,7 @@ use crate::node::profile::CertificateExpiry;
 use crate::node::role::Role;
 use crate::test_roots::*;
 
-const DAY: Duration = Duration::from_secs(86_400);
+const DAY: Duration = Duration::from_hours(24);
 
 fn load(cert: &str, key: &str) -> RootAuthorityError {
     RootAuthority::from_pem(cert.as_bytes(), key.as_bytes(), NOW).unwrap_err()
@@ -282,7 +282,7 @@ fn a_leaf_is_as_specified() {
 fn tests_can_issue_short_lived_certificates() {
     let root = RootAuthority::generate(NOW).unwrap();
     let mut short = profile("n", Role::Worker);
-    short.expiry = CertificateExpiry::danger_short_lived(Duration::from_secs(120));
+    short.expiry = CertificateExpiry::danger_short_lived(Duration::from_mins(2));
     let (issued, _) = leaf(&root, &short, NOW);
     assert_eq!(issued.identity.not_after, NOW + time::Duration::minutes(2));
 }

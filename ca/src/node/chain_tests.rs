@@ -36,7 +36,7 @@ fn refuses_a_certificate_of_another_cluster() {
     let (ours, theirs) = (root(), root());
     let (issued, _) = leaf(&theirs, &profile("n", Role::Manager), NOW);
     assert_eq!(client(&[issued.der], &ours), Err(ChainError::BadSignature));
-    let foreign = foreign_root(Duration::from_secs(86_400));
+    let foreign = foreign_root(Duration::from_hours(24));
     let (issued, _) = leaf(&foreign, &profile("n", Role::Manager), NOW);
     assert_eq!(client(&[issued.der], &ours), Err(ChainError::UnknownIssuer));
 }
@@ -85,7 +85,7 @@ fn refuses_certificates_out_of_their_validity() {
 
 #[test]
 fn refuses_an_expired_root_though_the_leaf_is_valid() {
-    let root = foreign_root(Duration::from_secs(86_400));
+    let root = foreign_root(Duration::from_hours(24));
     let (issued, _) = leaf(&root, &profile("n", Role::Worker), NOW);
     let now = NOW + time::Duration::days(2);
     assert!(now < issued.identity.not_after);

@@ -16,7 +16,7 @@ use crate::x509::digest::PublicKeyDigest;
 
 /// How long the same key and token map to the same node ID, so that a joining node can retry a
 /// request whose response was lost.
-pub const JOIN_RETRY_WINDOW: Duration = Duration::from_secs(10 * 60);
+pub const JOIN_RETRY_WINDOW: Duration = Duration::from_mins(10);
 
 /// An unverified request for a certificate.
 #[derive(Clone, Copy)]

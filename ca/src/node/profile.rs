@@ -28,9 +28,9 @@ const DIGITAL_SIGNATURE: u16 = 1;
 const KEY_ENCIPHERMENT: u16 = 1 << 2;
 
 /// The shortest lifetime that an operator may choose. Matches swarmkit.
-const MIN_EXPIRY: Duration = Duration::from_secs(60 * 60);
+const MIN_EXPIRY: Duration = Duration::from_hours(1);
 /// The longest lifetime (100 years), which ensures that every date fits in a certificate.
-const MAX_EXPIRY: Duration = Duration::from_secs(100 * 365 * 24 * 60 * 60);
+const MAX_EXPIRY: Duration = Duration::from_hours(100 * 365 * 24);
 
 /// The subject and lifetime of a node certificate.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -72,7 +72,7 @@ pub struct ProfileViolation {
 
 impl CertificateExpiry {
     /// 90 days.
-    pub const DEFAULT: Self = Self(Duration::from_secs(90 * 24 * 60 * 60));
+    pub const DEFAULT: Self = Self(Duration::from_hours(90 * 24));
 
     /// Creates a lifetime between one hour and 100 years.
     ///
@@ -419,7 +419,7 @@ mod tests {
 
     #[test]
     fn a_validity_below_an_hour_or_above_a_century_is_refused() {
-        let hour = Duration::from_secs(3600);
+        let hour = Duration::from_hours(1);
         assert_eq!(
             CertificateExpiry::new(Duration::ZERO),
             Err(ExpiryError::TooShort)

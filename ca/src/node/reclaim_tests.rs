@@ -7,7 +7,7 @@ use crate::test_roots::{CLUSTER, NOW, csr, profile, serial};
 use crate::{IssuedCertificate, RootAuthority};
 
 const ADDR: &str = "192.0.2.7";
-const WINDOW: std::time::Duration = std::time::Duration::from_secs(30 * 86_400);
+const WINDOW: std::time::Duration = std::time::Duration::from_hours(30 * 24);
 const BINDING: ChannelBinding = ChannelBinding([7; 32]);
 
 /// A cluster with a node `n1`, whose certificate has serial number 1.

@@ -11,7 +11,7 @@ const BACKOFF_BASE: Duration = Duration::from_secs(5);
 /// Growing part of the maximum retry delay, which doubles with each consecutive failure.
 const BACKOFF_FACTOR: Duration = Duration::from_secs(5);
 /// Upper limit on the delay.
-const BACKOFF_MAX: Duration = Duration::from_secs(60 * 60);
+const BACKOFF_MAX: Duration = Duration::from_hours(1);
 
 /// Minimum time between renewals of a short-lived certificate, capped at half of its remaining
 /// lifetime.

@@ -389,7 +389,7 @@ mod tests {
             RootPathError::NotValid { step: 1, now: late }
         );
         // The path is also rejected if the root that the node holds has expired.
-        let short = foreign_root(Duration::from_secs(3600));
+        let short = foreign_root(Duration::from_hours(1));
         let path = steps(&[&short, &second]);
         let late = NOW + time::Duration::hours(2);
         assert_eq!(

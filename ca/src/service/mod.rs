@@ -24,4 +24,4 @@ pub use svid::{Svid, SvidError};
 
 /// How far `not_before` is backdated in a task's certificate, which is also how far a peer's clock
 /// may lag.
-pub const BACKDATE: std::time::Duration = std::time::Duration::from_secs(5 * 60);
+pub const BACKDATE: std::time::Duration = std::time::Duration::from_mins(5);

@@ -183,7 +183,7 @@ mod tests {
             id: &SpiffeId::for_service(&domain, name).unwrap(),
             common_name: name,
             dns_names: &[],
-            lifetime: std::time::Duration::from_secs(3600),
+            lifetime: std::time::Duration::from_hours(1),
         };
         let ca = ServiceCa::generate(&domain, NOW).unwrap();
         let issued = ca.issue(&profile, &csr(&NodeKey::generate().unwrap()), NOW);

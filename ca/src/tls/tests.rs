@@ -263,7 +263,7 @@ fn a_worker_does_not_pass_for_a_manager() {
 #[test]
 fn an_expired_root_is_refused_by_both_sides() {
     let mut world = World::new();
-    world.root = foreign_root(Duration::from_secs(86_400));
+    world.root = foreign_root(Duration::from_hours(24));
     world.manager = world.node("m", Role::Manager);
     let worker = world.node("w", Role::Worker);
     assert_eq!(world.call(&worker).client, Ok(()));

@@ -7,7 +7,7 @@ use super::*;
 use crate::authority::RootAuthority;
 use crate::test_roots::{NOW, cross_sign, foreign_params};
 
-const DAY: Duration = Duration::from_secs(86_400);
+const DAY: Duration = Duration::from_hours(24);
 
 /// Generated with `openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=legacy -sha1 -days 3650`.
 const SHA1_ROOT: &str = include_str!("../../testdata/sha1-root.crt");

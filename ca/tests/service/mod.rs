@@ -18,7 +18,7 @@ use waxseal_ca::service::{
 use waxseal_ca::{Csr, NodeKey};
 
 const NOW: OffsetDateTime = time::macros::datetime!(2027-01-20 07:00:40 UTC);
-const HOUR: Duration = Duration::from_secs(3600);
+const HOUR: Duration = Duration::from_hours(1);
 const RSA: &[u8] = include_bytes!("../../testdata/import/rsa.pem");
 const RSA_KEY: &[u8] = include_bytes!("../../testdata/import/rsa.key");
 const P521: &[u8] = include_bytes!("../../testdata/import/p521.pem");

@@ -23,7 +23,7 @@ const INTERVAL: Duration = Duration::from_secs(3);
 const SETTLE_TIME: Duration = Duration::from_secs(3);
 /// How long to remember a network that this node no longer uses. A leftover interface from that
 /// network would block the next network that gets the same VXLAN ID.
-const MEMORY: Duration = Duration::from_secs(60 * 60);
+const MEMORY: Duration = Duration::from_hours(1);
 
 /// Removes leftovers as they appear. Never returns.
 pub(crate) async fn remove(context: Arc<GateContext>) {

@@ -21,7 +21,7 @@ const TIMEOUT: Duration = Duration::from_secs(16);
 const CLOSED_CHECKS: u32 = 3;
 /// Time for the engine of a stock manager to find the gate. It may have to restart its swarm
 /// component first, which it tries only every 30 s.
-pub(crate) const ARRIVAL_TIMEOUT: Duration = Duration::from_secs(5 * 60);
+pub(crate) const ARRIVAL_TIMEOUT: Duration = Duration::from_mins(5);
 /// A longer interval between checks means that this process was suspended. After a shorter
 /// suspension, the engine's next heartbeat still arrives within [`TIMEOUT`].
 const PAUSE_THRESHOLD: Duration = Duration::from_secs(5);

@@ -233,6 +233,6 @@ async fn an_expected_engine_has_time_to_arrive_even_if_its_tasks_are_assigned_at
     tokio::time::advance(Duration::from_secs(10)).await;
     sleep(Duration::from_secs(60)).await;
     assert!(!gate.status().borrow().is_lost);
-    sleep(Duration::from_secs(300)).await;
+    sleep(Duration::from_mins(5)).await;
     assert!(gate.status().borrow().is_lost);
 }

@@ -22,14 +22,14 @@ use waxseal_raft::Clocks;
 
 /// The clock is trusted once it has run this long without being set. Hosts synchronize their clocks
 /// with the network much sooner than that.
-const TRUSTED_AFTER: Duration = Duration::from_secs(2 * 60);
+const TRUSTED_AFTER: Duration = Duration::from_mins(2);
 /// A clock that deviates from the monotonic clock by more than this must have been set.
 const SET_THRESHOLD: time::Duration = time::Duration::MINUTE;
 /// Warn if the clock is this far ahead of the last log entry, which is enough for certificates to
 /// expire. Hosts are rarely offline for that long, but clocks are often set incorrectly.
 const FAR_AHEAD: time::Duration = time::Duration::days(90);
 /// How long after the manager starts the far-ahead warning is shown.
-const FAR_AHEAD_WARNING_PERIOD: Duration = Duration::from_secs(60 * 60);
+const FAR_AHEAD_WARNING_PERIOD: Duration = Duration::from_hours(1);
 
 /// The clock of a manager that may become leader.
 pub(crate) struct LeaderClock {

@@ -34,9 +34,9 @@ const MAX_LOOKUPS_PER_STACK: usize = 16;
 /// How long a failure, or the result for an unpinned image, is reused for a rollout.
 const SHORT_REUSE: Duration = Duration::from_secs(15);
 /// How long a result is reused otherwise. A failed lookup is repeated after this time.
-const LONG_REUSE: Duration = Duration::from_secs(60 * 60);
+const LONG_REUSE: Duration = Duration::from_hours(1);
 /// Limit for a registry's `Retry-After` header, so that a wrong value can't stop lookups for long.
-const MAX_RETRY_AFTER: Duration = Duration::from_secs(60 * 60);
+const MAX_RETRY_AFTER: Duration = Duration::from_hours(1);
 /// Maximum number of tasks in one command.
 const MAX_TASKS: usize = 200;
 

@@ -35,7 +35,7 @@ pub struct NativeConfig {
 impl NativeConfig {
     /// How long a shim runs without a daemon before it applies the orphan policy. After 24 hours,
     /// the cluster also considers the tasks of a silent node lost.
-    pub const ORPHAN_AFTER: Duration = Duration::from_secs(24 * 60 * 60);
+    pub const ORPHAN_AFTER: Duration = Duration::from_hours(24);
 
     /// Creates the default settings: this program is the shim, orphans are kept, the cgroup is
     /// detected, and both directories are hidden from tasks.

@@ -22,9 +22,9 @@ use crate::{
 };
 
 /// Interval at which a running manager re-enrolls its machine.
-pub const ENROLLMENT_INTERVAL: Duration = Duration::from_secs(DAY_SECS);
+pub const ENROLLMENT_INTERVAL: Duration = Duration::from_hours(24);
 /// Maximum offline time that a policy can allow.
-pub const MAX_ABSENCE: Duration = Duration::from_secs(365 * DAY_SECS);
+pub const MAX_ABSENCE: Duration = Duration::from_hours(365 * 24);
 /// Maximum number of unlocks per day that a policy can allow.
 pub const MAX_PER_DAY: u32 = 100;
 /// Maximum number of networks in a policy.
@@ -34,9 +34,7 @@ pub const MAX_NETWORKS: usize = 32;
 /// from the last confirmation, so it can be overestimated by up to one interval.
 const CONFIRMATIONS_PER_ABSENCE: u32 = 20;
 const MIN_CONFIRMATION_INTERVAL: Duration = Duration::from_secs(1);
-const MAX_CONFIRMATION_INTERVAL: Duration = Duration::from_secs(60 * 60);
-
-const DAY_SECS: u64 = 24 * 60 * 60;
+const MAX_CONFIRMATION_INTERVAL: Duration = Duration::from_hours(1);
 
 /// Reasons why a manager's peers won't unlock it.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

@@ -24,21 +24,19 @@ use crate::{
 /// A 90-day certificate has at least a fifth of its lifetime left when renewal is due, so a host
 /// has been offline for seven weeks or more when the window closes. That outlasts a repair or a
 /// vacation. The cost of a longer window is that a discarded disk stays usable for just as long.
-pub const DEFAULT_REJOIN_WINDOW: Duration = Duration::from_secs(30 * DAY_SECS);
+pub const DEFAULT_REJOIN_WINDOW: Duration = Duration::from_hours(30 * 24);
 /// Maximum rejoin window: 100 years, which is also the maximum certificate lifetime.
-pub const MAX_REJOIN_WINDOW: Duration = Duration::from_secs(100 * 365 * DAY_SECS);
+pub const MAX_REJOIN_WINDOW: Duration = Duration::from_hours(100 * 365 * 24);
 /// How long after its last request a node is still shown as waiting for approval.
-pub const PENDING_REJOIN_LIFETIME: Duration = Duration::from_secs(7 * DAY_SECS);
+pub const PENDING_REJOIN_LIFETIME: Duration = Duration::from_hours(7 * 24);
 /// How long a possible clone is shown after it was last seen.
-pub const CLONE_RECORD_LIFETIME: Duration = Duration::from_secs(30 * DAY_SECS);
+pub const CLONE_RECORD_LIFETIME: Duration = Duration::from_hours(30 * 24);
 /// While a possible clone keeps connecting, its record is refreshed at least this often.
-const CLONE_REFRESH_INTERVAL: Duration = Duration::from_secs(20 * 60);
+const CLONE_REFRESH_INTERVAL: Duration = Duration::from_mins(20);
 /// Maximum number of nodes waiting for approval, chosen so that a person can still review them.
 pub const MAX_PENDING_REJOINS: usize = 256;
 /// Lifetime of an operator's approval.
-pub const APPROVAL_LIFETIME: Duration = Duration::from_secs(DAY_SECS);
-
-const DAY_SECS: u64 = 24 * 60 * 60;
+pub const APPROVAL_LIFETIME: Duration = Duration::from_hours(24);
 
 /// Returns how long after its certificate becomes invalid a node can rejoin without operator
 /// approval. Zero means that approval is always required.

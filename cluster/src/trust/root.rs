@@ -204,7 +204,7 @@ pub fn issuer_rules(cluster: &Cluster) -> IssuerRules {
 /// Returns the lifetime of new node certificates. The configured value is clamped to the allowed
 /// range, because a cluster whose state predates the range check must keep running.
 pub fn node_certificate_expiry(cluster: &Cluster) -> CertificateExpiry {
-    const HOUR: std::time::Duration = std::time::Duration::from_secs(60 * 60);
+    const HOUR: std::time::Duration = std::time::Duration::from_hours(1);
     let expiry = cluster.spec().ca_config().node_cert_expiry;
     expiry
         .and_then(|expiry| std::time::Duration::try_from(expiry).ok())

@@ -52,7 +52,7 @@ pub(crate) const ANONYMOUS_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Maximum lifetime of a connection without a certificate. This is how long a caller can poll for
 /// the certificate that it requested.
-pub(crate) const ANONYMOUS_CONNECTION_TIMEOUT: Duration = Duration::from_secs(10 * 60);
+pub(crate) const ANONYMOUS_CONNECTION_TIMEOUT: Duration = Duration::from_mins(10);
 
 /// Maximum concurrent connections per node. Beyond this, a new connection closes the oldest.
 pub(crate) const CONNECTIONS_PER_NODE: usize = 16;

@@ -145,7 +145,7 @@ async fn eventually(what: &str, is_done: impl AsyncFn() -> bool) {
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     };
-    let limit = Duration::from_secs(120);
+    let limit = Duration::from_mins(2);
     tokio::time::timeout(limit, polling).await.expect(what);
 }
 

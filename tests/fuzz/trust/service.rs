@@ -13,7 +13,7 @@ use waxseal_ca::{
 use super::pki::NOW;
 use crate::Target;
 
-const HOUR: Duration = Duration::from_secs(3600);
+const HOUR: Duration = Duration::from_hours(1);
 const RSA_KEY: &[u8] = include_bytes!("../../../ca/testdata/import/rsa.key");
 const SEC1_KEY: &[u8] = include_bytes!("../../../ca/testdata/import/p256.key");
 

@@ -90,7 +90,7 @@ impl Certificates {
             id: &SpiffeId::for_service(&domain, &name)?,
             common_name: &name,
             dns_names: &[name.clone(), "tasks.web.front".to_owned()],
-            lifetime: Duration::from_secs(3600),
+            lifetime: Duration::from_hours(1),
         };
         let key = NodeKey::generate()?;
         let issued = new.issue(&profile, &Csr::parse(key.csr_pem()?.as_bytes())?, now)?;

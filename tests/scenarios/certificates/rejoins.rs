@@ -8,7 +8,7 @@ use waxseal_tests::{DaemonClock, Scene, Waxseal, eventually, node_id, run, scena
 
 const SOON: Duration = Duration::from_secs(60);
 /// Longer than the lifetime of a one-hour certificate.
-const LATER: Duration = Duration::from_secs(90 * 60);
+const LATER: Duration = Duration::from_mins(90);
 
 /// A wall clock shared by several daemons, which a test advances while they run.
 struct WallClock {

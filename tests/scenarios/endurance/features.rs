@@ -6,7 +6,7 @@ use anyhow::{Context, Result, ensure};
 use waxseal_tests::{Console, Waxseal, eventually};
 
 /// Timeout for anything that happens automatically, even on a busy machine.
-pub(super) const SOON: Duration = Duration::from_secs(120);
+pub(super) const SOON: Duration = Duration::from_mins(2);
 
 /// Each feature's `waxseal` command, in an order that works. `FILE` stands for a `.env` file, and
 /// `SECRET` for an existing secret.

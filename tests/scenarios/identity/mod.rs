@@ -17,7 +17,7 @@ use serde_json::Value;
 use waxseal_tests::{Cli, Waxseal, eventually};
 
 /// Timeout for anything that happens automatically, even on a busy machine.
-const SOON: Duration = Duration::from_secs(120);
+const SOON: Duration = Duration::from_mins(2);
 
 /// The command for a native task that only waits.
 const NATIVE: [&str; 3] = ["host", "sleep", "1000"];

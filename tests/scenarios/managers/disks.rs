@@ -30,7 +30,7 @@ const LARGE: usize = 20;
 const LARGE_BYTES: usize = 480 * 1024;
 const SLOW: Duration = Duration::from_millis(500);
 /// A disk delay that lasts until the fault is cleared.
-const HELD: Duration = Duration::from_secs(600);
+const HELD: Duration = Duration::from_mins(10);
 /// Time limit for a request. If there were a leader, the response would be immediate.
 const AT_ONCE: Duration = Duration::from_millis(700);
 /// A search window that is longer than the IDs shared with other files, and shorter than a key.

@@ -20,7 +20,7 @@ use waxseal_tests::{Dockerd, Scene, Switch, Waxseal, eventually, run, scenario};
 use transcript::Step;
 
 /// Time limit for one command, including those that wait for containers to start.
-const COMMAND_TIMEOUT: Duration = Duration::from_secs(120);
+const COMMAND_TIMEOUT: Duration = Duration::from_mins(2);
 /// How long a listing may take to show the effect of the previous command.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Gives a program the host name in the first argument.

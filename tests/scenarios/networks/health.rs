@@ -7,7 +7,7 @@ use rustix::process::Signal;
 use waxseal_tests::{EngineSwarm, eventually, scenario};
 
 /// A manager reports a closed port after two checks, which are a minute apart.
-const TWO_CHECKS: Duration = Duration::from_secs(180);
+const TWO_CHECKS: Duration = Duration::from_mins(3);
 
 fn replace_ingress(swarm: &EngineSwarm, subnet: &str) -> Result<()> {
     let docker = swarm.docker();

@@ -7,7 +7,7 @@ use waxseal_tests::{Cli, EngineSwarm, eventually, scenario};
 
 /// Timeout for a stack to start. Tasks on a network that reuses a name wait for the old tasks to
 /// stop.
-const SOON: Duration = Duration::from_secs(120);
+const SOON: Duration = Duration::from_mins(2);
 
 const STACK: &str = r#"
 version: '3.8'

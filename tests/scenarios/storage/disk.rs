@@ -20,7 +20,7 @@ const SOON: Duration = Duration::from_secs(20);
 /// Duration of a sync on a slow disk.
 const STALL: Duration = Duration::from_secs(1);
 /// Duration of a sync that blocks until the fault is cleared.
-const FOREVER: Duration = Duration::from_secs(3600);
+const FOREVER: Duration = Duration::from_hours(1);
 /// Number of concurrent clients.
 const CLIENTS: usize = 8;
 

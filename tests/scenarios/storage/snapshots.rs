@@ -13,7 +13,7 @@ use waxseal_tests::{
 const ENTRIES: u64 = 20;
 const SOON: Duration = Duration::from_secs(30);
 /// A disk delay that lasts until the daemon is killed.
-const STALL: Duration = Duration::from_secs(600);
+const STALL: Duration = Duration::from_mins(10);
 
 #[test]
 #[ignore = "slow; run tests/run"]

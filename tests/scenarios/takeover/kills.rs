@@ -20,7 +20,7 @@ const USUAL_SEED: u64 = 11;
 /// A downtime that is long enough for managers to mark a node as down.
 const LONG_DOWNTIME: Duration = Duration::from_secs(45);
 /// Timeout for a move to complete after the killed process is back.
-const RECOVERY: Duration = Duration::from_secs(240);
+const RECOVERY: Duration = Duration::from_mins(4);
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Process {

@@ -20,7 +20,7 @@ const MANAGERS: [usize; 3] = [0, 1, 2];
 const WORKER: usize = 3;
 const LOG: &str = "raft/wal-v3-encrypted";
 /// Timeout for the survivors to finish, including an engine's restart of its swarm component.
-const RECOVERY: Duration = Duration::from_secs(240);
+const RECOVERY: Duration = Duration::from_mins(4);
 
 /// The step of a move that has just happened when the host is lost.
 #[derive(Clone, Copy, Debug, PartialEq)]

@@ -25,7 +25,7 @@ const DEFAULT_FILTER: &str = "warn,openraft=error,openraft::replication=off,waxs
 const OUTCOME_FILE: &str = "outcome";
 /// A thread that doesn't block for this much real time is in a call that isn't simulated, or in an
 /// endless loop. It's generous because simulations run at the lowest priority in CI.
-const WATCHDOG_TIMEOUT: Duration = Duration::from_secs(300);
+const WATCHDOG_TIMEOUT: Duration = Duration::from_mins(5);
 const STACK_BYTES: usize = 16 << 20;
 
 /// How a simulation ended.

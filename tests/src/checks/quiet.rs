@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use crate::{Engine, eventually};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
-const TIMEOUT: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_mins(2);
 
 /// Polls each node's findings while `work` runs.
 ///

@@ -14,7 +14,7 @@ use rustix::process::Signal;
 use crate::{Cli, Running, eventually, stretched};
 
 /// Timeout for the first link, which `waxseal demo` prints only after its tour, and for a response.
-const LIMIT: Duration = Duration::from_secs(120);
+const LIMIT: Duration = Duration::from_mins(2);
 
 /// A process that serves the console. It is killed when dropped.
 #[derive(Debug)]

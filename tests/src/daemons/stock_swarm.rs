@@ -9,7 +9,7 @@ use crate::{
 };
 
 /// Timeout for `waxseal takeover run` and `waxseal takeover back`.
-const MOVE: Duration = Duration::from_secs(180);
+const MOVE: Duration = Duration::from_mins(3);
 /// Timeout for all managers to be reachable.
 const SETTLE: Duration = Duration::from_secs(60);
 

@@ -26,7 +26,7 @@ const EXEC_ROOT: &str = "/run/waxseal/exec";
 /// Same default as dockerd.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(15);
 /// Timeout used when `--shutdown-timeout` is -1 (no limit).
-const MAX_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
+const MAX_SHUTDOWN_TIMEOUT: Duration = Duration::from_hours(24);
 
 #[derive(Debug)]
 pub(super) struct Settings {

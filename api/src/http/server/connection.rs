@@ -47,7 +47,7 @@ use crate::{
 /// sends the credentials for all registries in its headers.
 const MAX_HEAD_BYTES: usize = 256 << 10;
 /// Timeout for a request head on an idle connection, the same as Docker Engine's.
-const HEAD_TIMEOUT: Duration = Duration::from_secs(5 * 60);
+const HEAD_TIMEOUT: Duration = Duration::from_mins(5);
 /// Maximum interval between client certificate expiration checks, since the clock can change.
 const MAX_EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// Minimum interval between those checks, used just before expiration.

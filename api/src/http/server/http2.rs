@@ -23,7 +23,7 @@ const MAX_STREAMS: u32 = 250;
 /// Maximum size of a request's headers, as for HTTP/1.
 const MAX_HEADER_BYTES: u32 = 256 << 10;
 /// Interval between pings to a silent client, and the timeout for its reply.
-const KEEP_ALIVE: Duration = Duration::from_secs(5 * 60);
+const KEEP_ALIVE: Duration = Duration::from_mins(5);
 
 /// Reads enough to detect HTTP/2. Returns the result and a reader for the complete input.
 pub(crate) async fn detect<R: AsyncRead + Unpin>(mut reader: R) -> (bool, impl AsyncRead + Unpin) {

@@ -311,7 +311,7 @@ async fn past_lines_wait_for_their_reader() {
         let client = cluster.client();
         client.create(&service(false)).await;
         let mut body = opened(&client, query).await;
-        tokio::time::sleep(Duration::from_secs(3600)).await;
+        tokio::time::sleep(Duration::from_hours(1)).await;
         let mut bytes = 0;
         while bytes < 200 * LONG {
             bytes += body

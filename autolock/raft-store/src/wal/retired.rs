@@ -133,7 +133,7 @@ mod tests {
     use super::*;
     use crate::OsDisk;
 
-    const COPY_TIME: Duration = Duration::from_secs(5 * 60);
+    const COPY_TIME: Duration = Duration::from_mins(5);
 
     fn names(dir: &Path) -> Vec<String> {
         OsDisk.list(dir).unwrap()
@@ -148,7 +148,7 @@ mod tests {
         std::fs::write(dir.path().join("0"), "").unwrap();
         let mut listed = Vec::new();
         for minute in 0..60 {
-            let now = begin + Duration::from_secs(60 * minute);
+            let now = begin + Duration::from_mins(minute);
             listed.push(names(dir.path()));
             let path = dir.path().join(newest.to_string());
             newest += 1;

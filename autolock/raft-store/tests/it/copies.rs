@@ -10,7 +10,7 @@ use waxseal_raft_store::{LogFull, Opened, StoreError, StoreOptions, open};
 
 use crate::support::{Log, StateMachine, TypeConfig, append, log_id, note, options, read, run};
 
-const MINUTES: Duration = Duration::from_secs(300);
+const MINUTES: Duration = Duration::from_mins(5);
 
 /// A manager's log that is being written and purged.
 struct Busy {

@@ -60,7 +60,7 @@ fn a_replaced_snapshot_is_not_kept_after_a_restart() {
     let dir = tempfile::tempdir().unwrap();
     let start = || {
         let mut options = options(dir.path(), 1, &[]);
-        options.limits.copy_time = Duration::from_secs(300);
+        options.limits.copy_time = Duration::from_mins(5);
         let opened = open::<TypeConfig>(options).unwrap();
         opened.snapshots.keep_older(0).unwrap();
         opened

@@ -406,7 +406,7 @@ mod tests {
         let current = CurrentRoot::new();
         let made = |change: fn(&mut rcgen::CertificateParams)| {
             let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
-            let mut params = foreign_params(Duration::from_secs(3_000 * 86_400));
+            let mut params = foreign_params(Duration::from_hours(3_000 * 24));
             change(&mut params);
             let root = params.self_signed(&key).unwrap();
             current.decide(None, &root.pem(), &key.serialize_pem(), 0)
@@ -454,7 +454,7 @@ mod tests {
             current.refusal(cert, &other.key_pem()),
             "certificate key mismatch"
         );
-        let short = foreign_root(Duration::from_secs(86_400));
+        let short = foreign_root(Duration::from_hours(24));
         assert_eq!(
             current.refusal(short.cert_pem(), &short.key_pem()),
             "CA certificate expires too soon"
@@ -473,7 +473,7 @@ mod tests {
     fn another_certificate_for_the_same_key_is_refused() {
         let current = CurrentRoot::new();
         let key = rcgen::KeyPair::from_pem(&current.key).unwrap();
-        let mut params = crate::test_roots::foreign_params(Duration::from_secs(2 * 365 * 86_400));
+        let mut params = crate::test_roots::foreign_params(Duration::from_hours(2 * 365 * 24));
         params
             .distinguished_name
             .push(rcgen::DnType::OrganizationName, "again");
@@ -619,7 +619,7 @@ mod tests {
     /// Returns the decision on a routine rotation away from a root with these properties.
     fn replace(edit: fn(&mut rcgen::CertificateParams), has_key: bool) -> Change {
         let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
-        let mut params = foreign_params(Duration::from_secs(2 * 365 * 86_400));
+        let mut params = foreign_params(Duration::from_hours(2 * 365 * 24));
         edit(&mut params);
         let (cert, key) = (params.self_signed(&key).unwrap().pem(), key.serialize_pem());
         let current = CurrentCa {

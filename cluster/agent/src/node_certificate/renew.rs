@@ -41,7 +41,7 @@ const APPROVAL_POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// Number of failures after which a manager assumes that it can't reach any other manager.
 const ISOLATED_AFTER_FAILURES: u32 = 3;
 /// Timeout for one renewal, including polling.
-const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(120);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_mins(2);
 
 #[derive(Debug, thiserror::Error)]
 enum RenewError {

@@ -27,7 +27,7 @@ use super::{
 };
 
 const START: OffsetDateTime = datetime!(2026-01-01 0:00 UTC);
-const LIFETIME: Duration = Duration::from_secs(3600);
+const LIFETIME: Duration = Duration::from_hours(1);
 
 struct World {
     random: u64,

@@ -41,7 +41,7 @@ use super::{
 /// identities.
 const PRUNE_DELAY: Duration = Duration::from_secs(5);
 /// How often to repeat the log message about overdue identities.
-const WARNING_INTERVAL: Duration = Duration::from_secs(15 * 60);
+const WARNING_INTERVAL: Duration = Duration::from_mins(15);
 
 /// The identities of this node's tasks, in `<exec root>/identity`.
 ///

@@ -33,7 +33,7 @@ const INTERVAL: Duration = Duration::from_secs(1);
 /// How long a task waits for its identity before its status mentions it.
 const SLOW_START: Duration = Duration::from_secs(3);
 /// How long a program has after its start to install its signal handler.
-const HANDLER_TIMEOUT: Duration = Duration::from_secs(5 * 60);
+const HANDLER_TIMEOUT: Duration = Duration::from_mins(5);
 /// Maximum number of tasks that are signaled or inspected concurrently.
 const MAX_CONCURRENT: usize = 16;
 

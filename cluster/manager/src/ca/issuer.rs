@@ -20,7 +20,7 @@ use crate::error::IssuerError;
 
 /// How long after a rotation new certificates still include the root cross-signed by the previous
 /// root. This lets a node that was offline for up to a day accept managers that have renewed.
-const CROSS_SIGNED_PERIOD: Duration = Duration::from_secs(24 * 60 * 60);
+const CROSS_SIGNED_PERIOD: Duration = Duration::from_hours(24);
 
 /// Maximum number of cross-signed roots from past rotations. Each of the operator's intermediates
 /// reduces this limit by one. The leaf and a current rotation use the other two slots in a chain.

@@ -25,7 +25,7 @@ use crate::{authorize, error::propose_status};
 
 /// Lifetime of an unrecorded certificate. It only has to last until a leader is elected and can
 /// issue a recorded certificate.
-const UNRECORDED_LIFETIME: Duration = Duration::from_secs(24 * 60 * 60);
+const UNRECORDED_LIFETIME: Duration = Duration::from_hours(24);
 
 /// A certificate that a manager issued for its own node.
 #[derive(Clone, Debug)]

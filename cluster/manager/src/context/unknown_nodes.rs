@@ -9,7 +9,7 @@ use std::{
 use parking_lot::Mutex;
 
 /// Minimum interval between log messages about a node. Nodes retry every few seconds.
-const LOG_INTERVAL: Duration = Duration::from_secs(600);
+const LOG_INTERVAL: Duration = Duration::from_mins(10);
 /// Maximum number of nodes logged per interval. This limits both memory use and log volume.
 const MAX_NODES: usize = 1024;
 

@@ -145,7 +145,7 @@ mod tests {
     fn sleep_of_the_host_counts_as_a_pause() {
         let awake_clock = AwakeClock::new(Instant::now());
         let before = awake_clock.now();
-        awake_clock.record_suspend(Duration::from_secs(3_600));
+        awake_clock.record_suspend(Duration::from_hours(1));
         assert!(awake_clock.was_interrupted_since(before));
         assert!(uptime().is_some_and(|uptime| !uptime.is_zero()));
     }

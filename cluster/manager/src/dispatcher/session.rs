@@ -522,7 +522,7 @@ mod tests {
 
         let sessions = sessions(CancellationToken::new());
         let session = sessions.open(asker("n1", ""), "s".into(), PERIOD).unwrap();
-        let (delay, period) = (Duration::from_secs(60), Duration::from_secs(3600));
+        let (delay, period) = (Duration::from_secs(60), Duration::from_hours(1));
         session.await_beat(delay);
         assert!(session.beat(period) <= delay + AWAITED_BEAT_MARGIN);
         assert_eq!(session.beat.lock().period, period);

@@ -25,7 +25,7 @@ const RECHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// A large log is read less often, so that reading takes at most 1/500 of the time.
 const PAUSE_FACTOR: u32 = 500;
 /// Even a log on a stalled disk is read again after this long.
-const MAX_INTERVAL: Duration = Duration::from_secs(3600);
+const MAX_INTERVAL: Duration = Duration::from_hours(1);
 /// A connection is reported after this many consecutive failures. That gives the other manager
 /// enough time to restart.
 const MIN_FAILURES: u32 = 3;

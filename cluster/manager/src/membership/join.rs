@@ -26,7 +26,7 @@ use crate::{
 /// Timeout for finding a responsive leader. An election may be in progress.
 const FIND_LEADER_TIMEOUT: Duration = Duration::from_secs(20);
 /// Timeout for the leader to bring this manager up to date and make it a voter.
-const JOIN_TIMEOUT: Duration = Duration::from_secs(300);
+const JOIN_TIMEOUT: Duration = Duration::from_mins(5);
 /// Timeout for a new member to apply all previously acknowledged commands.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a manager waits for the leader's response once its own log shows that it has joined.

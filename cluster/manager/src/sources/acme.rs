@@ -38,11 +38,11 @@ const START_INTERVAL: Duration = Duration::from_secs(1);
 /// Minimum time to cache a renewal window, even if the CA requests a shorter interval.
 const MIN_SUGGESTION_TIME: Duration = Duration::from_secs(60);
 /// When to ask again if the CA gave no suggestion.
-const NO_SUGGESTION_TIME: Duration = Duration::from_secs(3600);
+const NO_SUGGESTION_TIME: Duration = Duration::from_hours(1);
 /// Maximum number of attempts to store a certificate while its secret keeps changing.
 const MAX_STORE_ATTEMPTS: usize = 10;
 /// How long to keep a certificate while the disk is full, and how often to try to store it.
-const STORE_TIMEOUT: Duration = Duration::from_secs(10 * 60);
+const STORE_TIMEOUT: Duration = Duration::from_mins(10);
 const STORE_INTERVAL: Duration = Duration::from_secs(5);
 
 pub(super) struct Certificates {

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 /// A smaller error shortens a retention period only slightly.
 const MAX_JUMP_SECS: i64 = 24 * 3600;
 /// How long an operator has to correct the clock.
-const HOLD: Duration = Duration::from_secs(24 * 3600);
+const HOLD: Duration = Duration::from_hours(24);
 
 /// Compares the wall clock, in seconds since the Unix epoch, with the monotonic clock.
 pub(super) struct ClockGuard {

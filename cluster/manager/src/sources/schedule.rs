@@ -14,7 +14,7 @@ const MAX_RUNNING: usize = MAX_READS / 2;
 /// Delay after the first failure. It doubles with each further failure.
 const FIRST_RETRY: Duration = Duration::from_secs(2);
 /// Maximum delay after a failure, for sources whose refresh interval is longer.
-const LAST_RETRY: Duration = Duration::from_secs(5 * 60);
+const LAST_RETRY: Duration = Duration::from_mins(5);
 /// How long to pause refreshes after a store was unavailable, so that refreshes of its other
 /// secrets don't flood it with requests.
 const PAUSE: Duration = Duration::from_secs(1);
@@ -188,7 +188,7 @@ impl Schedule {
 mod tests {
     use super::*;
 
-    const INTERVAL: Duration = Duration::from_secs(300);
+    const INTERVAL: Duration = Duration::from_mins(5);
     const FAILED: Ending = Ending {
         may_be_mismatched: false,
         failed: true,

@@ -141,7 +141,7 @@ async fn a_forged_role_is_refused_by_every_service() {
 async fn an_expired_certificate_is_refused_on_an_open_connection() {
     let world = World::new();
     let manager = world.found().await;
-    let lifecycle = CertificateExpiry::danger_short_lived(Duration::from_secs(600));
+    let lifecycle = CertificateExpiry::danger_short_lived(Duration::from_mins(10));
     let short = world.issue(CLUSTER, "w1", Role::Worker, lifecycle);
     let channel = world.dial(&manager, short).await;
     world.clock.advance(time::Duration::days(2));

@@ -631,7 +631,7 @@ async fn a_manager_with_a_wrong_clock_does_not_lead() {
     let leader = group.leader().await;
     let wrong = (leader + 1) % 3;
     group.kill(wrong);
-    group.sites[wrong].ahead = Duration::from_secs(2 * 60 * 60);
+    group.sites[wrong].ahead = Duration::from_hours(2);
     group.start(wrong, Start::Resume).await.unwrap();
     group.write("one").await;
     group.all_have(&["one".into()]).await;

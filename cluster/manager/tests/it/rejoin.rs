@@ -25,7 +25,7 @@ use crate::{
 };
 
 /// Lifetime of the offline nodes' certificates.
-const LIFE: Duration = Duration::from_secs(600);
+const LIFE: Duration = Duration::from_mins(10);
 
 /// A node's last certificate and its key.
 struct Absent {

@@ -40,7 +40,7 @@ const KILL_TIMEOUT: Duration = Duration::from_secs(5);
 const LOSS_REPORT_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The longest poll(2) timeout that all kernels accept.
-const MAX_POLL_TIMEOUT: Duration = Duration::from_secs(3600);
+const MAX_POLL_TIMEOUT: Duration = Duration::from_hours(1);
 
 struct Output {
     pipe: OwnedFd,

@@ -20,7 +20,7 @@ const PIECES_AHEAD: usize = 4;
 /// Timeout for a member to accept a piece of a snapshot.
 const PIECE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for a member to sync, read, and decode a complete snapshot.
-const INSTALL_TIMEOUT: Duration = Duration::from_secs(120);
+const INSTALL_TIMEOUT: Duration = Duration::from_mins(2);
 
 impl Target {
     /// Returns the member's vote once it has installed or rejected the snapshot.

@@ -29,7 +29,7 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Pause after a transfer. It doubles each time, until there is no transfer for [`MAX_PAUSE`].
 const FIRST_PAUSE: Duration = Duration::from_secs(10);
-const MAX_PAUSE: Duration = Duration::from_secs(10 * 60);
+const MAX_PAUSE: Duration = Duration::from_mins(10);
 
 /// The voters that each voter can call. A voter that didn't report has no entry.
 struct Survey(BTreeMap<RaftId, Vec<RaftId>>);

@@ -29,7 +29,7 @@ const BACK_DIAL_TIMEOUT: Duration = Duration::from_secs(5);
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 /// A new member is dropped if it makes no progress for this long. A snapshot shows up as progress
 /// only once it is installed.
-const NO_PROGRESS_TIMEOUT: Duration = Duration::from_secs(240);
+const NO_PROGRESS_TIMEOUT: Duration = Duration::from_mins(4);
 /// Timeout for a single attempt to reach a joining manager.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);

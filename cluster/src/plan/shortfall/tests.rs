@@ -135,7 +135,7 @@ fn a_task_with_a_published_port_is_a_server_however_briefly_it_ran() {
 fn periodic(max_attempts: u64) -> RestartPolicy {
     RestartPolicy {
         condition: Condition::Any.into(),
-        delay: Some(std::time::Duration::from_secs(3600).try_into().unwrap()),
+        delay: Some(std::time::Duration::from_hours(1).try_into().unwrap()),
         max_attempts,
         ..RestartPolicy::default()
     }

@@ -9,7 +9,7 @@ use super::connection_limit::Group;
 
 /// How long a disconnected member's address is remembered. Nodes normally stay connected. A node
 /// that has been offline for longer is queued with unknown callers.
-const REMEMBER_TIMEOUT: Duration = Duration::from_secs(24 * 60 * 60);
+const REMEMBER_TIMEOUT: Duration = Duration::from_hours(24);
 /// Maximum number of nodes to remember, which is more than any real cluster has.
 const MAX_NODES: usize = 16_384;
 

@@ -61,7 +61,7 @@ async fn the_rust_client_reconnects_after_the_listener_is_replaced() {
     task.renew();
     task.listen();
     while source.svid().unwrap().leaf().as_bytes() != task.held().svid.leaf().der {
-        let changed = tokio::time::timeout(Duration::from_secs(120), updates.changed());
+        let changed = tokio::time::timeout(Duration::from_mins(2), updates.changed());
         changed.await.unwrap().unwrap();
     }
     source.shutdown().await.unwrap();

@@ -30,7 +30,7 @@ use crate::{Endpoint, Held, SOCKET_NAME, TokenError, TokenSigner};
 const DOMAIN: &str = "example.internal";
 const WEB: &str = "spiffe://example.internal/service/web";
 const DB: &str = "spiffe://example.internal/service/db";
-pub(crate) const LIFETIME: Duration = Duration::from_secs(3600);
+pub(crate) const LIFETIME: Duration = Duration::from_hours(1);
 
 /// A wall clock that starts at the real time, since third-party clients check expiration.
 #[derive(Debug)]

@@ -130,7 +130,7 @@ fn ready(dir: &Path) {
 }
 
 fn until(mut condition: impl FnMut() -> bool) {
-    let deadline = Instant::now() + Duration::from_secs(120);
+    let deadline = Instant::now() + Duration::from_mins(2);
     while !condition() {
         assert!(Instant::now() < deadline, "waited too long");
         sleep(Duration::from_millis(2));

@@ -20,11 +20,11 @@ use super::{
 use crate::{Cause, FetchError};
 
 /// Time limit for the validation, and again for the issuance. Some CAs need minutes.
-const STEP_TIMEOUT: Duration = Duration::from_secs(10 * 60);
+const STEP_TIMEOUT: Duration = Duration::from_mins(10);
 /// Time limit for a busy CA to accept a new order.
-const START_TIMEOUT: Duration = Duration::from_secs(2 * 60);
+const START_TIMEOUT: Duration = Duration::from_mins(2);
 /// How long an order can still look ready after a failed request that did cause an issuance.
-const MAX_STATUS_LAG: Duration = Duration::from_secs(2 * 60);
+const MAX_STATUS_LAG: Duration = Duration::from_mins(2);
 /// How often the CA may reject the request for the certificate, not counting temporary errors.
 const MAX_FINALIZATIONS: usize = 3;
 /// With a larger difference, the leader would reject the certificate or renew it at the wrong time.

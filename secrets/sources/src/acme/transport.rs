@@ -29,7 +29,7 @@ const MAX_URL_BYTES: usize = 1024;
 /// A chain of ten certificates with large keys has about 30 KiB.
 const MAX_RESPONSE_BYTES: usize = 256 << 10;
 /// No known rate limit lasts longer than a week.
-const MAX_RETRY_AFTER: Duration = Duration::from_secs(7 * 24 * 3600);
+const MAX_RETRY_AFTER: Duration = Duration::from_hours(7 * 24);
 
 /// Clones share one client and one [`LastResponse`].
 #[derive(Clone)]

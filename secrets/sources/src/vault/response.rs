@@ -19,7 +19,7 @@ pub const MAX_RESPONSE_BYTES: usize = 2 << 20;
 /// Maximum length of a token. Batch tokens, which are the longest, have a few hundred bytes.
 const MAX_TOKEN_BYTES: usize = 8 << 10;
 /// Limit for durations from Vault, so that adding them to a time can't overflow.
-const MAX_DURATION: Duration = Duration::from_secs(365 * 24 * 3600);
+const MAX_DURATION: Duration = Duration::from_hours(365 * 24);
 
 /// Phrases in Vault's login errors, and what they indicate. The first match applies, because some
 /// errors also repeat the name of a role or claim.

@@ -16,7 +16,7 @@ const DENIAL_PAUSE: Duration = Duration::from_secs(10);
 const FIRST_REJECTION_PAUSE: Duration = Duration::from_secs(30);
 /// Pause after further rejections. By default, Vault locks a role after five failures, and resets
 /// the count only after 15 minutes without a failure.
-const REJECTION_PAUSE: Duration = Duration::from_secs(16 * 60);
+const REJECTION_PAUSE: Duration = Duration::from_mins(16);
 
 /// A session's lock is held during a login, so that concurrent reads wait for its result.
 pub(super) type SharedSession = Arc<tokio::sync::Mutex<Session>>;

@@ -18,7 +18,7 @@ use tokio::{
 };
 
 /// Timeout for all requests of one run.
-const PATIENCE: Duration = Duration::from_secs(300);
+const PATIENCE: Duration = Duration::from_mins(5);
 
 /// A series of requests that differ only in their number.
 pub(crate) trait Requests: 'static {

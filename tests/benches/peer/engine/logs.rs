@@ -19,7 +19,7 @@ use crate::{
 
 const LINES: u32 = 1_000_000;
 /// Timeout for the container to write all lines.
-const WRITE_TIMEOUT: Duration = Duration::from_secs(600);
+const WRITE_TIMEOUT: Duration = Duration::from_mins(10);
 /// The slow reader's initial pause. It's long enough for a node with blocked heartbeats to lose its
 /// session.
 const STALL: Duration = Duration::from_secs(20);

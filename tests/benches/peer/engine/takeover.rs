@@ -21,7 +21,7 @@ const REPLICAS: usize = 10;
 /// Number of 1 KiB secrets.
 const SECRETS: usize = 10_000;
 /// Timeout for the stock manager to create the tasks, and for one import.
-const LIMIT: Duration = Duration::from_secs(600);
+const LIMIT: Duration = Duration::from_mins(10);
 /// How long a restarted manager runs before its usual memory is read.
 const IDLE: Duration = Duration::from_secs(5);
 

@@ -23,7 +23,7 @@ const AT_ONCE: usize = 250;
 const LOADS_PER_ROUND: usize = 5;
 const TARGET_TIME: Duration = Duration::from_millis(300);
 const TARGET_BYTES: usize = 200_000;
-const PATIENCE: Duration = Duration::from_secs(600);
+const PATIENCE: Duration = Duration::from_mins(10);
 /// The files that a browser loads with every page.
 const ASSETS: [&str; 3] = ["console.css", "console.js", "icon.svg"];
 /// Simulated members don't serve logs, so that page is missing.

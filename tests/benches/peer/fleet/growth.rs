@@ -32,7 +32,7 @@ const MONITOR: Duration = Duration::from_millis(300);
 /// The manager has finished when it is idle for this long, which exceeds its pauses and `MONITOR`.
 const QUIET: Duration = Duration::from_millis(600);
 /// Timeout for each step.
-const PATIENCE: Duration = Duration::from_secs(300);
+const PATIENCE: Duration = Duration::from_mins(5);
 
 /// Runs one of the `growth-` parts.
 pub(crate) fn growth(scene: &Scene, name: &str, rounds: usize) -> Result<()> {

@@ -22,7 +22,7 @@ const AT_ONCE: usize = 250;
 /// Time for activity to settle after the joins.
 const SETTLE: Duration = Duration::from_secs(9);
 /// Timeout for all tasks to arrive.
-const PATIENCE: Duration = Duration::from_secs(120);
+const PATIENCE: Duration = Duration::from_mins(2);
 /// Interval for polling the services.
 const LOOK: Duration = Duration::from_millis(10);
 /// Number of networks in a stack, and per task in the address benchmark.
@@ -40,7 +40,7 @@ const TIME_TARGET: f64 = 1.1;
 const BYTES_TARGET: usize = 100;
 
 /// Timeout for the entire series of leader kills.
-const LEADERS_PATIENCE: Duration = Duration::from_secs(600);
+const LEADERS_PATIENCE: Duration = Duration::from_mins(10);
 /// Number of leaders to kill per round for each kind of stack.
 const KILLS_PER_ROUND: usize = 3;
 

@@ -25,7 +25,7 @@ const AT_ONCE: usize = 250;
 /// registration rate limit.
 const SETTLE: Duration = Duration::from_secs(9);
 /// Timeout for a rotation to finish.
-const PATIENCE: Duration = Duration::from_secs(180);
+const PATIENCE: Duration = Duration::from_mins(3);
 /// Interval for polling the cluster.
 const LOOK: Duration = Duration::from_millis(50);
 

@@ -36,7 +36,7 @@ const CONNECTIONS: usize = 8;
 const CHANGES_PER_ROUND: usize = 10;
 /// Target for the time from a refresh until all tasks have the changed value.
 const TARGET: Duration = Duration::from_secs(1);
-const PATIENCE: Duration = Duration::from_secs(120);
+const PATIENCE: Duration = Duration::from_mins(2);
 
 pub(crate) fn sources(scene: &Scene, rounds: usize) -> Result<()> {
     raise_descriptors(MEMBERS)?;

@@ -25,7 +25,7 @@ const SECRETS: usize = 100_000;
 const WRITES: usize = 8_000;
 const CONNECTIONS: usize = 16;
 /// Timeout for writing a backup.
-const LIMIT: Duration = Duration::from_secs(120);
+const LIMIT: Duration = Duration::from_mins(2);
 /// The public key that backups are encrypted to.
 const RECIPIENT: &str = "age1zvkyg2lqzraa2lnjvqej32nkuu0ues2s82hzrye869xeexvn73equnujwj";
 

@@ -35,7 +35,7 @@ type Load = (usize, usize, Option<f64>);
 pub(crate) const CONCURRENT: Load = (64, 2_000, Some(4.0));
 const LOADS: [Load; 3] = [(1, 1_000, None), (16, 1_000, None), CONCURRENT];
 /// Timeout for all nodes of one run to get their certificates.
-const PATIENCE: Duration = Duration::from_secs(120);
+const PATIENCE: Duration = Duration::from_mins(2);
 
 pub(crate) const ISSUE: &str = "/docker.swarmkit.v1.NodeCA/IssueNodeCertificate";
 pub(crate) const STATUS: &str = "/docker.swarmkit.v1.NodeCA/NodeCertificateStatus";

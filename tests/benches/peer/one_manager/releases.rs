@@ -21,7 +21,7 @@ const SECRETS: usize = 10_000;
 const SETTLE: Duration = Duration::from_secs(3);
 const IDLE_SPAN: Duration = Duration::from_secs(5);
 /// Timeout for a restarted manager to serve its secrets.
-const PATIENCE: Duration = Duration::from_secs(120);
+const PATIENCE: Duration = Duration::from_mins(2);
 
 /// The readings that [`footprint`] returns.
 const READINGS: [&str; 5] = [

@@ -19,7 +19,7 @@ use crate::clients::http::{self, Requests};
 /// The root token of a development server, which exists only for this run.
 pub(crate) const TOKEN: &str = "benchmark";
 const SOCKET: &str = "s";
-const PATIENCE: Duration = Duration::from_secs(120);
+const PATIENCE: Duration = Duration::from_mins(2);
 
 /// A Vault server. It is killed when dropped.
 pub(crate) struct VaultServer {

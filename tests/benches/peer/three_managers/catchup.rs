@@ -25,7 +25,7 @@ const SLICE: usize = 50;
 /// Number of secrets to create on an idle cluster, as a baseline.
 const CALM: usize = 1_000;
 /// Timeout for the manager to catch up.
-const PATIENCE: Duration = Duration::from_secs(120);
+const PATIENCE: Duration = Duration::from_mins(2);
 
 /// Joins two managers, one after the other. Measures the time until each is a voter, the time until
 /// it serves reads, and the write latency in the meantime.

@@ -12,7 +12,7 @@ use waxseal_tests::{Scene, run, scenario};
 
 use crate::installed::installed;
 
-const LIMIT: Duration = Duration::from_secs(180);
+const LIMIT: Duration = Duration::from_mins(3);
 
 #[test]
 #[ignore = "needs root and Docker Engine; run tests/run"]

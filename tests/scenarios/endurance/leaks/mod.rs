@@ -23,7 +23,7 @@ use trend::{Floors, MIN_SAMPLES};
 use usage::{Held, Usage, audit_log_is_accounted_for, task_directories};
 
 /// Timeout for anything that happens automatically, even on a busy machine.
-const SOON: Duration = Duration::from_secs(120);
+const SOON: Duration = Duration::from_mins(2);
 /// Extra pause before listing tasks, which would otherwise use more CPU than the churn itself.
 const POLL_INTERVAL: Duration = Duration::from_millis(150);
 /// Number of rounds in a short run. The first one sets the baseline.

@@ -28,7 +28,7 @@ use waxseal_tests::{
 use self::{cluster::Cluster, schedule::Schedule, tasks::Services};
 
 /// Timeout for anything that happens automatically, even on a busy machine.
-const SOON: Duration = Duration::from_secs(300);
+const SOON: Duration = Duration::from_mins(5);
 /// The seed of a normal run, which uses the same schedule every time.
 const USUAL_SEED: u64 = 1;
 /// Minimum duration of the schedule in seconds, normally and in a long run.

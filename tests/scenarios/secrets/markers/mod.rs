@@ -25,7 +25,7 @@ use waxseal_tests::{
 const SECRETS: u64 = 1000;
 /// Pause between the last call and the memory scan.
 const REST: Duration = Duration::from_secs(2);
-const LIMIT: Duration = Duration::from_secs(120);
+const LIMIT: Duration = Duration::from_mins(2);
 /// Pause between the parts of a request, so that each part is read separately.
 const PAUSE: Duration = Duration::from_millis(30);
 const SOON: Duration = Duration::from_secs(30);

@@ -23,7 +23,7 @@ const USUAL_SEEDS: [u64; 3] = [3, 51, 649];
 /// Number of new seeds in a long run.
 const LONG_SEEDS: u64 = 60;
 /// Timeout for both clusters to reach the same outcome on a busy machine.
-const CONVERGE: Duration = Duration::from_secs(120);
+const CONVERGE: Duration = Duration::from_mins(2);
 /// How long the outcome must stay the same.
 const STEADY: Duration = Duration::from_secs(3);
 /// The pause between two comparisons, which leaves processor time for the engines.

@@ -12,7 +12,7 @@ use waxseal_tests::{
 use super::{SOON, options, peers, write};
 
 /// Longer than the test, so that the step is blocked until the daemon is killed.
-const HELD: Duration = Duration::from_secs(600);
+const HELD: Duration = Duration::from_mins(10);
 
 /// The disk operations in order: the saved key, the manager's key file, and the log under a new
 /// key.

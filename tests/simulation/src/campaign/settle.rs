@@ -19,7 +19,7 @@ use super::{
 /// The time that a healed cluster gets to recover. It covers the longest retry intervals.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(90);
 /// Extra time after a clock has jumped, because a manager then distrusts its clock for two minutes.
-const CLOCK_TIMEOUT: Duration = Duration::from_secs(180);
+const CLOCK_TIMEOUT: Duration = Duration::from_mins(3);
 /// How long the operator waits for a leader before treating destroyed managers as a lost quorum.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(12);
 /// How long the operator waits for a join before asking `status` for advice.

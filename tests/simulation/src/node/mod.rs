@@ -37,7 +37,7 @@ pub use self::{
 use crate::os::{Host, Process};
 
 /// Timeout for a daemon to open its socket or to stop.
-const TIMEOUT: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_mins(2);
 
 /// A host with a daemon. Changes to the public fields take effect when the daemon starts.
 #[derive(Debug)]

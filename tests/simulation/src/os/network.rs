@@ -22,7 +22,7 @@ const JITTER: Duration = Duration::from_millis(2);
 /// Linux's first retransmission timeout and its number of retries, when connecting and afterward.
 const CONNECT_RETRIES: (Duration, u32) = (Duration::from_secs(1), 7);
 const DATA_RETRIES: (Duration, u32) = (Duration::from_millis(200), 15);
-const MAX_RETRY_INTERVAL: Duration = Duration::from_secs(120);
+const MAX_RETRY_INTERVAL: Duration = Duration::from_mins(2);
 const FIRST_EPHEMERAL_PORT: u16 = 32_768;
 const UNBOUND: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::UNSPECIFIED, 0);
 

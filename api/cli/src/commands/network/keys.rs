@@ -17,7 +17,7 @@ use crate::{
 
 /// Polling interval. Nodes confirm new keys in heartbeats, sent every 5 seconds by default.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-const DEFAULT_TIMEOUT: Duration = Duration::from_secs(300);
+const DEFAULT_TIMEOUT: Duration = Duration::from_mins(5);
 
 #[derive(Debug, clap::Args)]
 #[command(mut_arg("timeout", |arg| {

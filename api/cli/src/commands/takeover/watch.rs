@@ -354,7 +354,7 @@ mod tests {
 
     #[test]
     fn only_the_wait_for_managers_is_unlimited() {
-        let hour = Duration::from_secs(3600);
+        let hour = Duration::from_hours(1);
         assert!(RUN.check_patience(Progress::Managers, hour).is_ok());
         let stuck = || {
             [

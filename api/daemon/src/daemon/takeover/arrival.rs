@@ -48,7 +48,7 @@ pub(super) async fn assist(
         let key = NodeKey::generate()?;
         let subject = (&*cluster_id, &*progress.node_id, Role::Worker);
         // The engine replaces this certificate as soon as it reaches the gate.
-        let expiry = CertificateExpiry::new(Duration::from_secs(24 * 60 * 60))?;
+        let expiry = CertificateExpiry::new(Duration::from_hours(24))?;
         let chain = certify_engine(&authority, subject, key.csr_pem()?.as_bytes(), expiry, now)?;
         // A connected engine is about to replace these files itself.
         if !gate.status().borrow().connected {

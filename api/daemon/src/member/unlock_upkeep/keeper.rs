@@ -29,9 +29,9 @@ const POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// Retry interval while this manager is catching up.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval between runs of a working key command. It is long because each run may cost money.
-const COMMAND_INTERVAL: Duration = Duration::from_secs(60 * 60);
+const COMMAND_INTERVAL: Duration = Duration::from_hours(1);
 /// Interval between runs of a failing key command.
-const FAILED_COMMAND_INTERVAL: Duration = Duration::from_secs(5 * 60);
+const FAILED_COMMAND_INTERVAL: Duration = Duration::from_mins(5);
 /// Delay before the second check after a rotation. By then, any save command that another manager
 /// started with the previous key has finished or was killed.
 const FOLLOW_UP_DELAY: Duration = Duration::from_secs(45);

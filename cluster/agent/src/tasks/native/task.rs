@@ -36,7 +36,7 @@ const LEAVE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Default grace period, matching Docker Engine.
 const DEFAULT_GRACE: Duration = Duration::from_secs(10);
 /// Grace period assumed for an adopted task whose real grace period is known only to its shim.
-const UNKNOWN_GRACE: Duration = Duration::from_secs(120);
+const UNKNOWN_GRACE: Duration = Duration::from_mins(2);
 
 /// Whether the manager still assigns a task to this node, and with which desired state.
 #[derive(Clone)]

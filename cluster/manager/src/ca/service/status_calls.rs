@@ -13,7 +13,7 @@ use crate::{authorize, context::Core};
 
 /// How long after a node's record is created the node may query its status without a certificate.
 /// Applies only to nodes that have never had a session.
-const ANONYMOUS_STATUS_PERIOD: Duration = Duration::from_secs(10 * 60);
+const ANONYMOUS_STATUS_PERIOD: Duration = Duration::from_mins(10);
 
 impl Ca {
     /// Waits up to `hold` for a final certificate status, then returns the current status.

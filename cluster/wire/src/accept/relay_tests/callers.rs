@@ -154,7 +154,7 @@ async fn the_leader_believes_certificates_alone() {
         cluster_id: CLUSTER.to_owned(),
         node_id: "brief".to_owned(),
         role: Role::Worker,
-        expiry: CertificateExpiry::new(Duration::from_secs(3600)).unwrap(),
+        expiry: CertificateExpiry::new(Duration::from_hours(1)).unwrap(),
     };
     let serial = Serial::from_random([7; 20]).unwrap();
     let issued = world.root.issue(&profile, &csr, serial, now).unwrap();

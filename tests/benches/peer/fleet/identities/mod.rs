@@ -45,7 +45,7 @@ const RATE_TARGET: f64 = 3.0;
 const FIRST_TARGET: Duration = Duration::from_secs(5);
 /// Time for the manager to finish one step's background work before the next step.
 const PAUSE: Duration = Duration::from_secs(1);
-const PATIENCE: Duration = Duration::from_secs(120);
+const PATIENCE: Duration = Duration::from_mins(2);
 
 pub(crate) fn identities(scene: &Scene, rounds: usize) -> Result<()> {
     let tasks = match std::env::var("WAXSEAL_IDENTITY_TASKS") {

@@ -32,7 +32,7 @@ const NAMES: [&str; 2] = ["shop.test", "www.shop.test"];
 /// The examples' secret.
 const SECRET: &str = "demo_site.pem";
 /// A certificate lifetime that no scenario gets close to.
-const LONG_LIFETIME: Duration = Duration::from_secs(90 * 24 * 3600);
+const LONG_LIFETIME: Duration = Duration::from_hours(90 * 24);
 /// Timeout for one request or helper program.
 const EXCHANGE: Duration = Duration::from_secs(20);
 

@@ -7,7 +7,7 @@ use waxseal_simulation::{Node, simulate};
 use waxseal_tests::eventually;
 
 /// Timeout for the snapshot that follows one minute after a removal.
-const ERASED: Duration = Duration::from_secs(120);
+const ERASED: Duration = Duration::from_mins(2);
 
 #[test]
 fn a_restart_does_not_cancel_the_erasure_of_a_removed_secret() -> Result<()> {

@@ -24,7 +24,7 @@ use crate::{
 const ROLLBACK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Without `--timeout`, how long a rollout can go without progress, apart from configured delays.
-const STALL_TIMEOUT: Duration = Duration::from_secs(5 * 60);
+const STALL_TIMEOUT: Duration = Duration::from_mins(5);
 
 /// Maximum number of tasks per slot that count as progress. More tasks indicate a restart loop.
 const MAX_TASKS_PER_SLOT: usize = 3;

@@ -15,8 +15,8 @@ use super::{
 };
 
 const MINUTE: Duration = Duration::from_secs(60);
-const HOUR: Duration = Duration::from_secs(3600);
-const DAY: Duration = Duration::from_secs(24 * 3600);
+const HOUR: Duration = Duration::from_hours(1);
+const DAY: Duration = Duration::from_hours(24);
 const SECRET: &str = "secret site";
 const CREATE: &str = "secret create site --driver public --opt ref=shop.test,www.shop.test";
 const PROXY: &str = "service create --name proxy --replicas 3 --secret site -- proxy";

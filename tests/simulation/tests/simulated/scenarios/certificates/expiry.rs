@@ -20,7 +20,7 @@ use crate::scenarios::{
 };
 
 /// Long enough for a manager to trust its clock again after a jump.
-const SOON: std::time::Duration = std::time::Duration::from_secs(300);
+const SOON: std::time::Duration = std::time::Duration::from_mins(5);
 const METRICS_PORT: u16 = 9323;
 
 fn start(name: &str) -> Result<Node> {

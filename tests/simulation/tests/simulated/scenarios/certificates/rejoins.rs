@@ -11,7 +11,7 @@ use crate::scenarios::support::read_leaf;
 
 const SOON: Duration = Duration::from_secs(60);
 /// Longer than the lifetime of a one-hour certificate.
-const LATER: Duration = Duration::from_secs(90 * 60);
+const LATER: Duration = Duration::from_mins(90);
 
 /// Returns the warnings that a node reports.
 fn warnings(node: &Node) -> Result<String> {

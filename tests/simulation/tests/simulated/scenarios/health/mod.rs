@@ -28,7 +28,7 @@ pub(super) use waxseal_api_types::{
 use waxseal_simulation::{Cli, Node};
 
 /// Long enough for a manager to trust its clock after a jump, and then for the longest backoff.
-const TIMEOUT: Duration = Duration::from_secs(300);
+const TIMEOUT: Duration = Duration::from_mins(5);
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// `waxseal doctor` on one node.

@@ -13,7 +13,7 @@ use waxseal_tests::{eventually, next_write, standings};
 use crate::scenarios::support::{Managers, SOON};
 
 /// Long enough for a stalled connection to time out, and for the join to be retried.
-const RETRY: Duration = Duration::from_secs(120);
+const RETRY: Duration = Duration::from_mins(2);
 const LEAVE: [&str; 3] = ["swarm", "leave", "--force"];
 /// Points in a join: the file that the joining node has just created, and a delay in milliseconds.
 const STEPS: [(&str, u64); 6] = [

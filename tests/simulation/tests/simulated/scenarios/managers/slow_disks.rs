@@ -16,7 +16,7 @@ use crate::scenarios::{
     support::{Managers, SOON},
 };
 
-const LONG: Duration = Duration::from_secs(300);
+const LONG: Duration = Duration::from_mins(5);
 
 fn set_delays(group: &Managers, millis: impl Fn(usize) -> u64) {
     for (index, node) in group.nodes.iter().enumerate() {

@@ -12,7 +12,7 @@ use crate::scenarios::{
 };
 
 /// Longer than a certificate's lifetime.
-const OUTAGE: Duration = Duration::from_secs(160 * 24 * 60 * 60);
+const OUTAGE: Duration = Duration::from_hours(160 * 24);
 
 #[test]
 #[ignore = "slow; run tests/run"]

@@ -21,7 +21,7 @@ use waxseal_tests::{eventually, next_write, node_id, standings};
 use super::support::{Managers, SOON};
 
 /// Long enough for a leader to trust its clock, and then for the longest backoff.
-const RECOVERY: Duration = Duration::from_secs(300);
+const RECOVERY: Duration = Duration::from_mins(5);
 
 /// Starts `managers` managers, and workers for the remaining nodes. Stores one secret.
 fn cluster<const N: usize>(managers: usize, flags: &str) -> Result<[Node; N]> {
