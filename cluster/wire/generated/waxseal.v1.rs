@@ -35,10 +35,10 @@ pub mod hello_client {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
-        clippy::double_must_use
+        clippy::double_must_use,
     )]
-    use tonic::codegen::http::Uri;
     use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
     /// Callable without a client certificate. A stock manager returns Unimplemented.
     #[derive(Debug, Clone)]
     pub struct HelloClient<T> {
@@ -67,13 +67,14 @@ pub mod hello_client {
             F: tonic::service::Interceptor,
             T::ResponseBody: Default,
             T: tonic::codegen::Service<
-                    http::Request<tonic::body::Body>,
-                    Response = http::Response<
-                        <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
-                    >,
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
                 >,
-            <T as tonic::codegen::Service<http::Request<tonic::body::Body>>>::Error:
-                Into<StdError> + std::marker::Send + std::marker::Sync,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
         {
             HelloClient::new(InterceptedService::new(inner, interceptor))
         }
@@ -112,14 +113,18 @@ pub mod hello_client {
             &mut self,
             request: impl tonic::IntoRequest<super::HelloRequest>,
         ) -> std::result::Result<tonic::Response<super::HelloResponse>, tonic::Status> {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::grpc::codec::SmallBufferCodec::default();
             let path = http::uri::PathAndQuery::from_static("/waxseal.v1.Hello/Greet");
             let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("waxseal.v1.Hello", "Greet"));
+            req.extensions_mut().insert(GrpcMethod::new("waxseal.v1.Hello", "Greet"));
             self.inner.unary(req, path, codec).await
         }
     }
@@ -132,7 +137,7 @@ pub mod hello_server {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
-        clippy::double_must_use
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with HelloServer.
@@ -165,7 +170,10 @@ pub mod hello_server {
                 max_encoding_message_size: None,
             }
         }
-        pub fn with_interceptor<F>(inner: T, interceptor: F) -> InterceptedService<Self, F>
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
         where
             F: tonic::service::Interceptor,
         {
@@ -220,15 +228,21 @@ pub mod hello_server {
                 "/waxseal.v1.Hello/Greet" => {
                     #[allow(non_camel_case_types)]
                     struct GreetSvc<T: Hello>(pub Arc<T>);
-                    impl<T: Hello> tonic::server::UnaryService<super::HelloRequest> for GreetSvc<T> {
+                    impl<T: Hello> tonic::server::UnaryService<super::HelloRequest>
+                    for GreetSvc<T> {
                         type Response = super::HelloResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::HelloRequest>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut = async move { <T as Hello>::greet(&inner, request).await };
+                            let fut = async move {
+                                <T as Hello>::greet(&inner, request).await
+                            };
                             Box::pin(fut)
                         }
                     }
@@ -254,19 +268,25 @@ pub mod hello_server {
                     };
                     Box::pin(fut)
                 }
-                _ => Box::pin(async move {
-                    let mut response = http::Response::new(tonic::body::Body::default());
-                    let headers = response.headers_mut();
-                    headers.insert(
-                        tonic::Status::GRPC_STATUS,
-                        (tonic::Code::Unimplemented as i32).into(),
-                    );
-                    headers.insert(
-                        http::header::CONTENT_TYPE,
-                        tonic::metadata::GRPC_CONTENT_TYPE,
-                    );
-                    Ok(response)
-                }),
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
             }
         }
     }
@@ -320,8 +340,10 @@ pub struct IdentityView {
     /// A generation for each service, by service ID. If it changes, that service's certificates and
     /// tokens must be renewed now. The default is 0.
     #[prost(btree_map = "string, uint64", tag = "9")]
-    pub service_generations:
-        ::prost::alloc::collections::BTreeMap<::prost::alloc::string::String, u64>,
+    pub service_generations: ::prost::alloc::collections::BTreeMap<
+        ::prost::alloc::string::String,
+        u64,
+    >,
     /// The current reload signal, such as `HUP`, by service ID. It's empty if the service has none.
     /// A service is listed only if one of its tasks has an outdated copy of the signal label.
     #[prost(btree_map = "string, string", tag = "10")]
@@ -389,10 +411,10 @@ pub mod identities_client {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
-        clippy::double_must_use
+        clippy::double_must_use,
     )]
-    use tonic::codegen::http::Uri;
     use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
     /// Served by the leader to cluster members. A node calls it only while it has tasks with an identity.
     #[derive(Debug, Clone)]
     pub struct IdentitiesClient<T> {
@@ -421,13 +443,14 @@ pub mod identities_client {
             F: tonic::service::Interceptor,
             T::ResponseBody: Default,
             T: tonic::codegen::Service<
-                    http::Request<tonic::body::Body>,
-                    Response = http::Response<
-                        <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
-                    >,
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
                 >,
-            <T as tonic::codegen::Service<http::Request<tonic::body::Body>>>::Error:
-                Into<StdError> + std::marker::Send + std::marker::Sync,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
         {
             IdentitiesClient::new(InterceptedService::new(inner, interceptor))
         }
@@ -470,11 +493,18 @@ pub mod identities_client {
             tonic::Response<tonic::codec::Streaming<super::IdentityView>>,
             tonic::Status,
         > {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::grpc::codec::SmallBufferCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/waxseal.v1.Identities/Watch");
+            let path = http::uri::PathAndQuery::from_static(
+                "/waxseal.v1.Identities/Watch",
+            );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("waxseal.v1.Identities", "Watch"));
@@ -484,13 +514,22 @@ pub mod identities_client {
         pub async fn sign(
             &mut self,
             request: impl tonic::IntoRequest<super::SignIdentitiesRequest>,
-        ) -> std::result::Result<tonic::Response<super::SignIdentitiesResponse>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<super::SignIdentitiesResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::grpc::codec::SmallBufferCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/waxseal.v1.Identities/Sign");
+            let path = http::uri::PathAndQuery::from_static(
+                "/waxseal.v1.Identities/Sign",
+            );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("waxseal.v1.Identities", "Sign"));
@@ -500,13 +539,22 @@ pub mod identities_client {
         pub async fn report(
             &mut self,
             request: impl tonic::IntoRequest<super::IdentityReport>,
-        ) -> std::result::Result<tonic::Response<super::IdentityReportResponse>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<super::IdentityReportResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::grpc::codec::SmallBufferCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/waxseal.v1.Identities/Report");
+            let path = http::uri::PathAndQuery::from_static(
+                "/waxseal.v1.Identities/Report",
+            );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("waxseal.v1.Identities", "Report"));
@@ -522,7 +570,7 @@ pub mod identities_server {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
-        clippy::double_must_use
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with IdentitiesServer.
@@ -531,7 +579,8 @@ pub mod identities_server {
         /// Server streaming response type for the Watch method.
         type WatchStream: tonic::codegen::tokio_stream::Stream<
                 Item = std::result::Result<super::IdentityView, tonic::Status>,
-            > + std::marker::Send
+            >
+            + std::marker::Send
             + 'static;
         /// Sends the current view immediately, and again after every change.
         async fn watch(
@@ -542,12 +591,18 @@ pub mod identities_server {
         async fn sign(
             &self,
             request: tonic::Request<super::SignIdentitiesRequest>,
-        ) -> std::result::Result<tonic::Response<super::SignIdentitiesResponse>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<super::SignIdentitiesResponse>,
+            tonic::Status,
+        >;
         /// Replaces what the leader knows about the identities that the caller's tasks hold.
         async fn report(
             &self,
             request: tonic::Request<super::IdentityReport>,
-        ) -> std::result::Result<tonic::Response<super::IdentityReportResponse>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<super::IdentityReportResponse>,
+            tonic::Status,
+        >;
     }
     /// Served by the leader to cluster members. A node calls it only while it has tasks with an identity.
     #[derive(Debug)]
@@ -571,7 +626,10 @@ pub mod identities_server {
                 max_encoding_message_size: None,
             }
         }
-        pub fn with_interceptor<F>(inner: T, interceptor: F) -> InterceptedService<Self, F>
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
         where
             F: tonic::service::Interceptor,
         {
@@ -626,21 +684,25 @@ pub mod identities_server {
                 "/waxseal.v1.Identities/Watch" => {
                     #[allow(non_camel_case_types)]
                     struct WatchSvc<T: Identities>(pub Arc<T>);
-                    impl<T: Identities>
-                        tonic::server::ServerStreamingService<super::WatchIdentitiesRequest>
-                        for WatchSvc<T>
-                    {
+                    impl<
+                        T: Identities,
+                    > tonic::server::ServerStreamingService<
+                        super::WatchIdentitiesRequest,
+                    > for WatchSvc<T> {
                         type Response = super::IdentityView;
                         type ResponseStream = T::WatchStream;
-                        type Future =
-                            BoxFuture<tonic::Response<Self::ResponseStream>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::ResponseStream>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::WatchIdentitiesRequest>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut =
-                                async move { <T as Identities>::watch(&inner, request).await };
+                            let fut = async move {
+                                <T as Identities>::watch(&inner, request).await
+                            };
                             Box::pin(fut)
                         }
                     }
@@ -669,15 +731,23 @@ pub mod identities_server {
                 "/waxseal.v1.Identities/Sign" => {
                     #[allow(non_camel_case_types)]
                     struct SignSvc<T: Identities>(pub Arc<T>);
-                    impl<T: Identities> tonic::server::UnaryService<super::SignIdentitiesRequest> for SignSvc<T> {
+                    impl<
+                        T: Identities,
+                    > tonic::server::UnaryService<super::SignIdentitiesRequest>
+                    for SignSvc<T> {
                         type Response = super::SignIdentitiesResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::SignIdentitiesRequest>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut = async move { <T as Identities>::sign(&inner, request).await };
+                            let fut = async move {
+                                <T as Identities>::sign(&inner, request).await
+                            };
                             Box::pin(fut)
                         }
                     }
@@ -706,16 +776,23 @@ pub mod identities_server {
                 "/waxseal.v1.Identities/Report" => {
                     #[allow(non_camel_case_types)]
                     struct ReportSvc<T: Identities>(pub Arc<T>);
-                    impl<T: Identities> tonic::server::UnaryService<super::IdentityReport> for ReportSvc<T> {
+                    impl<
+                        T: Identities,
+                    > tonic::server::UnaryService<super::IdentityReport>
+                    for ReportSvc<T> {
                         type Response = super::IdentityReportResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::IdentityReport>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut =
-                                async move { <T as Identities>::report(&inner, request).await };
+                            let fut = async move {
+                                <T as Identities>::report(&inner, request).await
+                            };
                             Box::pin(fut)
                         }
                     }
@@ -741,19 +818,25 @@ pub mod identities_server {
                     };
                     Box::pin(fut)
                 }
-                _ => Box::pin(async move {
-                    let mut response = http::Response::new(tonic::body::Body::default());
-                    let headers = response.headers_mut();
-                    headers.insert(
-                        tonic::Status::GRPC_STATUS,
-                        (tonic::Code::Unimplemented as i32).into(),
-                    );
-                    headers.insert(
-                        http::header::CONTENT_TYPE,
-                        tonic::metadata::GRPC_CONTENT_TYPE,
-                    );
-                    Ok(response)
-                }),
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
             }
         }
     }
@@ -816,7 +899,17 @@ pub struct Failure {
 }
 /// Nested message and enum types in `Failure`.
 pub mod failure {
-    #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+    #[derive(
+        Clone,
+        Copy,
+        Debug,
+        PartialEq,
+        Eq,
+        Hash,
+        PartialOrd,
+        Ord,
+        ::prost::Enumeration
+    )]
     #[repr(i32)]
     pub enum Kind {
         /// The command may or may not have taken effect.
@@ -916,14 +1009,20 @@ pub struct ReadIndexResponse {
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LogsRequest {
     #[prost(message, optional, tag = "1")]
-    pub selector: ::core::option::Option<super::super::docker::swarmkit::v1::LogSelector>,
+    pub selector: ::core::option::Option<
+        super::super::docker::swarmkit::v1::LogSelector,
+    >,
     #[prost(message, optional, tag = "2")]
-    pub options: ::core::option::Option<super::super::docker::swarmkit::v1::LogSubscriptionOptions>,
+    pub options: ::core::option::Option<
+        super::super::docker::swarmkit::v1::LogSubscriptionOptions,
+    >,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct LogsResponse {
     #[prost(message, repeated, tag = "1")]
-    pub messages: ::prost::alloc::vec::Vec<super::super::docker::swarmkit::v1::LogMessage>,
+    pub messages: ::prost::alloc::vec::Vec<
+        super::super::docker::swarmkit::v1::LogMessage,
+    >,
     /// Nodes that didn't send their logs. The stream ends after this message.
     #[prost(string, repeated, tag = "2")]
     pub incomplete_nodes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
@@ -1029,10 +1128,10 @@ pub mod control_client {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
-        clippy::double_must_use
+        clippy::double_must_use,
     )]
-    use tonic::codegen::http::Uri;
     use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
     #[derive(Debug, Clone)]
     pub struct ControlClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -1060,13 +1159,14 @@ pub mod control_client {
             F: tonic::service::Interceptor,
             T::ResponseBody: Default,
             T: tonic::codegen::Service<
-                    http::Request<tonic::body::Body>,
-                    Response = http::Response<
-                        <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
-                    >,
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
                 >,
-            <T as tonic::codegen::Service<http::Request<tonic::body::Body>>>::Error:
-                Into<StdError> + std::marker::Send + std::marker::Sync,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
         {
             ControlClient::new(InterceptedService::new(inner, interceptor))
         }
@@ -1105,12 +1205,22 @@ pub mod control_client {
         pub async fn propose(
             &mut self,
             request: impl tonic::IntoRequest<super::ProposeRequest>,
-        ) -> std::result::Result<tonic::Response<super::ProposeResponse>, tonic::Status> {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<super::ProposeResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::grpc::codec::SmallBufferCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/waxseal.v1.Control/Propose");
+            let path = http::uri::PathAndQuery::from_static(
+                "/waxseal.v1.Control/Propose",
+            );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("waxseal.v1.Control", "Propose"));
@@ -1120,12 +1230,22 @@ pub mod control_client {
         pub async fn read_index(
             &mut self,
             request: impl tonic::IntoRequest<super::ReadIndexRequest>,
-        ) -> std::result::Result<tonic::Response<super::ReadIndexResponse>, tonic::Status> {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<super::ReadIndexResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::grpc::codec::SmallBufferCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/waxseal.v1.Control/ReadIndex");
+            let path = http::uri::PathAndQuery::from_static(
+                "/waxseal.v1.Control/ReadIndex",
+            );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("waxseal.v1.Control", "ReadIndex"));
@@ -1139,26 +1259,40 @@ pub mod control_client {
             tonic::Response<tonic::codec::Streaming<super::LogsResponse>>,
             tonic::Status,
         > {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::grpc::codec::SmallBufferCodec::default();
             let path = http::uri::PathAndQuery::from_static("/waxseal.v1.Control/Logs");
             let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("waxseal.v1.Control", "Logs"));
+            req.extensions_mut().insert(GrpcMethod::new("waxseal.v1.Control", "Logs"));
             self.inner.server_streaming(req, path, codec).await
         }
         /// Returns the unlock key, which a manager needs before it writes its first encrypted file.
         pub async fn unlock_key(
             &mut self,
             request: impl tonic::IntoRequest<super::UnlockKeyRequest>,
-        ) -> std::result::Result<tonic::Response<super::UnlockKeyResponse>, tonic::Status> {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<super::UnlockKeyResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::grpc::codec::SmallBufferCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/waxseal.v1.Control/UnlockKey");
+            let path = http::uri::PathAndQuery::from_static(
+                "/waxseal.v1.Control/UnlockKey",
+            );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("waxseal.v1.Control", "UnlockKey"));
@@ -1168,12 +1302,22 @@ pub mod control_client {
         pub async fn members(
             &mut self,
             request: impl tonic::IntoRequest<super::MembersRequest>,
-        ) -> std::result::Result<tonic::Response<super::MembersResponse>, tonic::Status> {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<super::MembersResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::grpc::codec::SmallBufferCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/waxseal.v1.Control/Members");
+            let path = http::uri::PathAndQuery::from_static(
+                "/waxseal.v1.Control/Members",
+            );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("waxseal.v1.Control", "Members"));
@@ -1183,13 +1327,22 @@ pub mod control_client {
         pub async fn audit_records(
             &mut self,
             request: impl tonic::IntoRequest<super::AuditRecordsRequest>,
-        ) -> std::result::Result<tonic::Response<super::AuditRecordsResponse>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<super::AuditRecordsResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::grpc::codec::SmallBufferCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/waxseal.v1.Control/AuditRecords");
+            let path = http::uri::PathAndQuery::from_static(
+                "/waxseal.v1.Control/AuditRecords",
+            );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("waxseal.v1.Control", "AuditRecords"));
@@ -1201,11 +1354,18 @@ pub mod control_client {
             &mut self,
             request: impl tonic::IntoRequest<super::HeldIdentitiesRequest>,
         ) -> std::result::Result<tonic::Response<super::IdentityReport>, tonic::Status> {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::grpc::codec::SmallBufferCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/waxseal.v1.Control/HeldIdentities");
+            let path = http::uri::PathAndQuery::from_static(
+                "/waxseal.v1.Control/HeldIdentities",
+            );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("waxseal.v1.Control", "HeldIdentities"));
@@ -1216,13 +1376,22 @@ pub mod control_client {
         pub async fn refresh_secrets(
             &mut self,
             request: impl tonic::IntoRequest<super::RefreshSecretsRequest>,
-        ) -> std::result::Result<tonic::Response<super::RefreshSecretsResponse>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<super::RefreshSecretsResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::grpc::codec::SmallBufferCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/waxseal.v1.Control/RefreshSecrets");
+            let path = http::uri::PathAndQuery::from_static(
+                "/waxseal.v1.Control/RefreshSecrets",
+            );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("waxseal.v1.Control", "RefreshSecrets"));
@@ -1232,13 +1401,22 @@ pub mod control_client {
         pub async fn node_reports(
             &mut self,
             request: impl tonic::IntoRequest<super::NodeReportsRequest>,
-        ) -> std::result::Result<tonic::Response<super::NodeReportsResponse>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<super::NodeReportsResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::grpc::codec::SmallBufferCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/waxseal.v1.Control/NodeReports");
+            let path = http::uri::PathAndQuery::from_static(
+                "/waxseal.v1.Control/NodeReports",
+            );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("waxseal.v1.Control", "NodeReports"));
@@ -1252,11 +1430,18 @@ pub mod control_client {
             tonic::Response<::waxseal_cluster::objects::NodeReport>,
             tonic::Status,
         > {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::grpc::codec::SmallBufferCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/waxseal.v1.Control/TestUnlock");
+            let path = http::uri::PathAndQuery::from_static(
+                "/waxseal.v1.Control/TestUnlock",
+            );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("waxseal.v1.Control", "TestUnlock"));
@@ -1272,7 +1457,7 @@ pub mod control_server {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
-        clippy::double_must_use
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with ControlServer.
@@ -1287,11 +1472,15 @@ pub mod control_server {
         async fn read_index(
             &self,
             request: tonic::Request<super::ReadIndexRequest>,
-        ) -> std::result::Result<tonic::Response<super::ReadIndexResponse>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<super::ReadIndexResponse>,
+            tonic::Status,
+        >;
         /// Server streaming response type for the Logs method.
         type LogsStream: tonic::codegen::tokio_stream::Stream<
                 Item = std::result::Result<super::LogsResponse, tonic::Status>,
-            > + std::marker::Send
+            >
+            + std::marker::Send
             + 'static;
         /// Reads task output, which nodes send to the leader.
         async fn logs(
@@ -1302,7 +1491,10 @@ pub mod control_server {
         async fn unlock_key(
             &self,
             request: tonic::Request<super::UnlockKeyRequest>,
-        ) -> std::result::Result<tonic::Response<super::UnlockKeyResponse>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<super::UnlockKeyResponse>,
+            tonic::Status,
+        >;
         /// Lists the members as the leader sees them.
         async fn members(
             &self,
@@ -1312,7 +1504,10 @@ pub mod control_server {
         async fn audit_records(
             &self,
             request: tonic::Request<super::AuditRecordsRequest>,
-        ) -> std::result::Result<tonic::Response<super::AuditRecordsResponse>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<super::AuditRecordsResponse>,
+            tonic::Status,
+        >;
         /// Returns what nodes have reported to the leader about their tasks' identities. Requires feature
         /// level 12.
         async fn held_identities(
@@ -1324,12 +1519,18 @@ pub mod control_server {
         async fn refresh_secrets(
             &self,
             request: tonic::Request<super::RefreshSecretsRequest>,
-        ) -> std::result::Result<tonic::Response<super::RefreshSecretsResponse>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<super::RefreshSecretsResponse>,
+            tonic::Status,
+        >;
         /// Returns what the connected nodes have reported to the leader about their health.
         async fn node_reports(
             &self,
             request: tonic::Request<super::NodeReportsRequest>,
-        ) -> std::result::Result<tonic::Response<super::NodeReportsResponse>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<super::NodeReportsResponse>,
+            tonic::Status,
+        >;
         /// Asks any manager to test its own unlock methods, and returns that manager's updated report.
         async fn test_unlock(
             &self,
@@ -1360,7 +1561,10 @@ pub mod control_server {
                 max_encoding_message_size: None,
             }
         }
-        pub fn with_interceptor<F>(inner: T, interceptor: F) -> InterceptedService<Self, F>
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
         where
             F: tonic::service::Interceptor,
         {
@@ -1415,15 +1619,21 @@ pub mod control_server {
                 "/waxseal.v1.Control/Propose" => {
                     #[allow(non_camel_case_types)]
                     struct ProposeSvc<T: Control>(pub Arc<T>);
-                    impl<T: Control> tonic::server::UnaryService<super::ProposeRequest> for ProposeSvc<T> {
+                    impl<T: Control> tonic::server::UnaryService<super::ProposeRequest>
+                    for ProposeSvc<T> {
                         type Response = super::ProposeResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::ProposeRequest>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut = async move { <T as Control>::propose(&inner, request).await };
+                            let fut = async move {
+                                <T as Control>::propose(&inner, request).await
+                            };
                             Box::pin(fut)
                         }
                     }
@@ -1452,16 +1662,21 @@ pub mod control_server {
                 "/waxseal.v1.Control/ReadIndex" => {
                     #[allow(non_camel_case_types)]
                     struct ReadIndexSvc<T: Control>(pub Arc<T>);
-                    impl<T: Control> tonic::server::UnaryService<super::ReadIndexRequest> for ReadIndexSvc<T> {
+                    impl<T: Control> tonic::server::UnaryService<super::ReadIndexRequest>
+                    for ReadIndexSvc<T> {
                         type Response = super::ReadIndexResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::ReadIndexRequest>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut =
-                                async move { <T as Control>::read_index(&inner, request).await };
+                            let fut = async move {
+                                <T as Control>::read_index(&inner, request).await
+                            };
                             Box::pin(fut)
                         }
                     }
@@ -1490,17 +1705,24 @@ pub mod control_server {
                 "/waxseal.v1.Control/Logs" => {
                     #[allow(non_camel_case_types)]
                     struct LogsSvc<T: Control>(pub Arc<T>);
-                    impl<T: Control> tonic::server::ServerStreamingService<super::LogsRequest> for LogsSvc<T> {
+                    impl<
+                        T: Control,
+                    > tonic::server::ServerStreamingService<super::LogsRequest>
+                    for LogsSvc<T> {
                         type Response = super::LogsResponse;
                         type ResponseStream = T::LogsStream;
-                        type Future =
-                            BoxFuture<tonic::Response<Self::ResponseStream>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::ResponseStream>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::LogsRequest>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut = async move { <T as Control>::logs(&inner, request).await };
+                            let fut = async move {
+                                <T as Control>::logs(&inner, request).await
+                            };
                             Box::pin(fut)
                         }
                     }
@@ -1529,16 +1751,21 @@ pub mod control_server {
                 "/waxseal.v1.Control/UnlockKey" => {
                     #[allow(non_camel_case_types)]
                     struct UnlockKeySvc<T: Control>(pub Arc<T>);
-                    impl<T: Control> tonic::server::UnaryService<super::UnlockKeyRequest> for UnlockKeySvc<T> {
+                    impl<T: Control> tonic::server::UnaryService<super::UnlockKeyRequest>
+                    for UnlockKeySvc<T> {
                         type Response = super::UnlockKeyResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::UnlockKeyRequest>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut =
-                                async move { <T as Control>::unlock_key(&inner, request).await };
+                            let fut = async move {
+                                <T as Control>::unlock_key(&inner, request).await
+                            };
                             Box::pin(fut)
                         }
                     }
@@ -1567,15 +1794,21 @@ pub mod control_server {
                 "/waxseal.v1.Control/Members" => {
                     #[allow(non_camel_case_types)]
                     struct MembersSvc<T: Control>(pub Arc<T>);
-                    impl<T: Control> tonic::server::UnaryService<super::MembersRequest> for MembersSvc<T> {
+                    impl<T: Control> tonic::server::UnaryService<super::MembersRequest>
+                    for MembersSvc<T> {
                         type Response = super::MembersResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::MembersRequest>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut = async move { <T as Control>::members(&inner, request).await };
+                            let fut = async move {
+                                <T as Control>::members(&inner, request).await
+                            };
                             Box::pin(fut)
                         }
                     }
@@ -1604,16 +1837,23 @@ pub mod control_server {
                 "/waxseal.v1.Control/AuditRecords" => {
                     #[allow(non_camel_case_types)]
                     struct AuditRecordsSvc<T: Control>(pub Arc<T>);
-                    impl<T: Control> tonic::server::UnaryService<super::AuditRecordsRequest> for AuditRecordsSvc<T> {
+                    impl<
+                        T: Control,
+                    > tonic::server::UnaryService<super::AuditRecordsRequest>
+                    for AuditRecordsSvc<T> {
                         type Response = super::AuditRecordsResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::AuditRecordsRequest>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut =
-                                async move { <T as Control>::audit_records(&inner, request).await };
+                            let fut = async move {
+                                <T as Control>::audit_records(&inner, request).await
+                            };
                             Box::pin(fut)
                         }
                     }
@@ -1642,11 +1882,15 @@ pub mod control_server {
                 "/waxseal.v1.Control/HeldIdentities" => {
                     #[allow(non_camel_case_types)]
                     struct HeldIdentitiesSvc<T: Control>(pub Arc<T>);
-                    impl<T: Control> tonic::server::UnaryService<super::HeldIdentitiesRequest>
-                        for HeldIdentitiesSvc<T>
-                    {
+                    impl<
+                        T: Control,
+                    > tonic::server::UnaryService<super::HeldIdentitiesRequest>
+                    for HeldIdentitiesSvc<T> {
                         type Response = super::IdentityReport;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::HeldIdentitiesRequest>,
@@ -1683,11 +1927,15 @@ pub mod control_server {
                 "/waxseal.v1.Control/RefreshSecrets" => {
                     #[allow(non_camel_case_types)]
                     struct RefreshSecretsSvc<T: Control>(pub Arc<T>);
-                    impl<T: Control> tonic::server::UnaryService<super::RefreshSecretsRequest>
-                        for RefreshSecretsSvc<T>
-                    {
+                    impl<
+                        T: Control,
+                    > tonic::server::UnaryService<super::RefreshSecretsRequest>
+                    for RefreshSecretsSvc<T> {
                         type Response = super::RefreshSecretsResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::RefreshSecretsRequest>,
@@ -1724,16 +1972,23 @@ pub mod control_server {
                 "/waxseal.v1.Control/NodeReports" => {
                     #[allow(non_camel_case_types)]
                     struct NodeReportsSvc<T: Control>(pub Arc<T>);
-                    impl<T: Control> tonic::server::UnaryService<super::NodeReportsRequest> for NodeReportsSvc<T> {
+                    impl<
+                        T: Control,
+                    > tonic::server::UnaryService<super::NodeReportsRequest>
+                    for NodeReportsSvc<T> {
                         type Response = super::NodeReportsResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::NodeReportsRequest>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut =
-                                async move { <T as Control>::node_reports(&inner, request).await };
+                            let fut = async move {
+                                <T as Control>::node_reports(&inner, request).await
+                            };
                             Box::pin(fut)
                         }
                     }
@@ -1762,16 +2017,23 @@ pub mod control_server {
                 "/waxseal.v1.Control/TestUnlock" => {
                     #[allow(non_camel_case_types)]
                     struct TestUnlockSvc<T: Control>(pub Arc<T>);
-                    impl<T: Control> tonic::server::UnaryService<super::TestUnlockRequest> for TestUnlockSvc<T> {
+                    impl<
+                        T: Control,
+                    > tonic::server::UnaryService<super::TestUnlockRequest>
+                    for TestUnlockSvc<T> {
                         type Response = ::waxseal_cluster::objects::NodeReport;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::TestUnlockRequest>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut =
-                                async move { <T as Control>::test_unlock(&inner, request).await };
+                            let fut = async move {
+                                <T as Control>::test_unlock(&inner, request).await
+                            };
                             Box::pin(fut)
                         }
                     }
@@ -1797,19 +2059,25 @@ pub mod control_server {
                     };
                     Box::pin(fut)
                 }
-                _ => Box::pin(async move {
-                    let mut response = http::Response::new(tonic::body::Body::default());
-                    let headers = response.headers_mut();
-                    headers.insert(
-                        tonic::Status::GRPC_STATUS,
-                        (tonic::Code::Unimplemented as i32).into(),
-                    );
-                    headers.insert(
-                        http::header::CONTENT_TYPE,
-                        tonic::metadata::GRPC_CONTENT_TYPE,
-                    );
-                    Ok(response)
-                }),
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
             }
         }
     }
@@ -1956,7 +2224,17 @@ pub struct AppendResponse {
 }
 /// Nested message and enum types in `AppendResponse`.
 pub mod append_response {
-    #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+    #[derive(
+        Clone,
+        Copy,
+        Debug,
+        PartialEq,
+        Eq,
+        Hash,
+        PartialOrd,
+        Ord,
+        ::prost::Enumeration
+    )]
     #[repr(i32)]
     pub enum Outcome {
         Success = 0,
@@ -2033,7 +2311,17 @@ pub struct RaftCondition {
 }
 /// Nested message and enum types in `RaftCondition`.
 pub mod raft_condition {
-    #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+    #[derive(
+        Clone,
+        Copy,
+        Debug,
+        PartialEq,
+        Eq,
+        Hash,
+        PartialOrd,
+        Ord,
+        ::prost::Enumeration
+    )]
     #[repr(i32)]
     pub enum Kind {
         None = 0,
@@ -2295,10 +2583,10 @@ pub mod raft_client {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
-        clippy::double_must_use
+        clippy::double_must_use,
     )]
-    use tonic::codegen::http::Uri;
     use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
     #[derive(Debug, Clone)]
     pub struct RaftClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -2318,18 +2606,22 @@ pub mod raft_client {
             let inner = tonic::client::Grpc::with_origin(inner, origin);
             Self { inner }
         }
-        pub fn with_interceptor<F>(inner: T, interceptor: F) -> RaftClient<InterceptedService<T, F>>
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> RaftClient<InterceptedService<T, F>>
         where
             F: tonic::service::Interceptor,
             T::ResponseBody: Default,
             T: tonic::codegen::Service<
-                    http::Request<tonic::body::Body>,
-                    Response = http::Response<
-                        <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
-                    >,
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
                 >,
-            <T as tonic::codegen::Service<http::Request<tonic::body::Body>>>::Error:
-                Into<StdError> + std::marker::Send + std::marker::Sync,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
         {
             RaftClient::new(InterceptedService::new(inner, interceptor))
         }
@@ -2369,14 +2661,18 @@ pub mod raft_client {
             &mut self,
             request: impl tonic::IntoRequest<super::AppendRequest>,
         ) -> std::result::Result<tonic::Response<super::AppendResponse>, tonic::Status> {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::grpc::codec::SmallBufferCodec::default();
             let path = http::uri::PathAndQuery::from_static("/waxseal.v1.Raft/Append");
             let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("waxseal.v1.Raft", "Append"));
+            req.extensions_mut().insert(GrpcMethod::new("waxseal.v1.Raft", "Append"));
             self.inner.unary(req, path, codec).await
         }
         /// RequestVote from the Raft paper.
@@ -2384,14 +2680,18 @@ pub mod raft_client {
             &mut self,
             request: impl tonic::IntoRequest<super::VoteRequest>,
         ) -> std::result::Result<tonic::Response<super::VoteResponse>, tonic::Status> {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::grpc::codec::SmallBufferCodec::default();
             let path = http::uri::PathAndQuery::from_static("/waxseal.v1.Raft/Vote");
             let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("waxseal.v1.Raft", "Vote"));
+            req.extensions_mut().insert(GrpcMethod::new("waxseal.v1.Raft", "Vote"));
             self.inner.unary(req, path, codec).await
         }
         /// Pre-vote. Checks whether the callee would vote for the caller in a new term, without changing
@@ -2400,14 +2700,18 @@ pub mod raft_client {
             &mut self,
             request: impl tonic::IntoRequest<super::VoteRequest>,
         ) -> std::result::Result<tonic::Response<super::VoteResponse>, tonic::Status> {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::grpc::codec::SmallBufferCodec::default();
             let path = http::uri::PathAndQuery::from_static("/waxseal.v1.Raft/Poll");
             let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("waxseal.v1.Raft", "Poll"));
+            req.extensions_mut().insert(GrpcMethod::new("waxseal.v1.Raft", "Poll"));
             self.inner.unary(req, path, codec).await
         }
         /// The leader's heartbeat: an Append without entries that also exchanges status reports.
@@ -2415,14 +2719,18 @@ pub mod raft_client {
             &mut self,
             request: impl tonic::IntoRequest<super::BeatRequest>,
         ) -> std::result::Result<tonic::Response<super::BeatResponse>, tonic::Status> {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::grpc::codec::SmallBufferCodec::default();
             let path = http::uri::PathAndQuery::from_static("/waxseal.v1.Raft/Beat");
             let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("waxseal.v1.Raft", "Beat"));
+            req.extensions_mut().insert(GrpcMethod::new("waxseal.v1.Raft", "Beat"));
             self.inner.unary(req, path, codec).await
         }
         /// Sends a snapshot: `begin`, then the state in chunks of up to 192 KiB, then `end`.
@@ -2430,29 +2738,40 @@ pub mod raft_client {
             &mut self,
             request: impl tonic::IntoStreamingRequest<Message = super::SnapshotRequest>,
         ) -> std::result::Result<tonic::Response<super::VoteResponse>, tonic::Status> {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::grpc::codec::SmallBufferCodec::default();
             let path = http::uri::PathAndQuery::from_static("/waxseal.v1.Raft/Snapshot");
             let mut req = request.into_streaming_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("waxseal.v1.Raft", "Snapshot"));
+            req.extensions_mut().insert(GrpcMethod::new("waxseal.v1.Raft", "Snapshot"));
             self.inner.client_streaming(req, path, codec).await
         }
         /// Transfers leadership by having the callee start an election.
         pub async fn campaign(
             &mut self,
             request: impl tonic::IntoRequest<super::CampaignRequest>,
-        ) -> std::result::Result<tonic::Response<super::CampaignResponse>, tonic::Status> {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<super::CampaignResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::grpc::codec::SmallBufferCodec::default();
             let path = http::uri::PathAndQuery::from_static("/waxseal.v1.Raft/Campaign");
             let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("waxseal.v1.Raft", "Campaign"));
+            req.extensions_mut().insert(GrpcMethod::new("waxseal.v1.Raft", "Campaign"));
             self.inner.unary(req, path, codec).await
         }
         /// Returns a manager's identity and the state of its log.
@@ -2460,14 +2779,18 @@ pub mod raft_client {
             &mut self,
             request: impl tonic::IntoRequest<super::ProbeRequest>,
         ) -> std::result::Result<tonic::Response<super::ProbeResponse>, tonic::Status> {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::grpc::codec::SmallBufferCodec::default();
             let path = http::uri::PathAndQuery::from_static("/waxseal.v1.Raft/Probe");
             let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("waxseal.v1.Raft", "Probe"));
+            req.extensions_mut().insert(GrpcMethod::new("waxseal.v1.Raft", "Probe"));
             self.inner.unary(req, path, codec).await
         }
         /// Has the callee try to call each voter. Older releases don't implement this.
@@ -2475,14 +2798,18 @@ pub mod raft_client {
             &mut self,
             request: impl tonic::IntoRequest<super::ReachRequest>,
         ) -> std::result::Result<tonic::Response<super::ReachResponse>, tonic::Status> {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::grpc::codec::SmallBufferCodec::default();
             let path = http::uri::PathAndQuery::from_static("/waxseal.v1.Raft/Reach");
             let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("waxseal.v1.Raft", "Reach"));
+            req.extensions_mut().insert(GrpcMethod::new("waxseal.v1.Raft", "Reach"));
             self.inner.unary(req, path, codec).await
         }
         /// Adds the caller to the Raft group as a learner, and returns once it has caught up. Older
@@ -2491,14 +2818,18 @@ pub mod raft_client {
             &mut self,
             request: impl tonic::IntoRequest<super::JoinRequest>,
         ) -> std::result::Result<tonic::Response<super::JoinResponse>, tonic::Status> {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::grpc::codec::SmallBufferCodec::default();
             let path = http::uri::PathAndQuery::from_static("/waxseal.v1.Raft/Learn");
             let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("waxseal.v1.Raft", "Learn"));
+            req.extensions_mut().insert(GrpcMethod::new("waxseal.v1.Raft", "Learn"));
             self.inner.unary(req, path, codec).await
         }
         /// Like Learn, but also makes the caller a voter.
@@ -2506,14 +2837,18 @@ pub mod raft_client {
             &mut self,
             request: impl tonic::IntoRequest<super::JoinRequest>,
         ) -> std::result::Result<tonic::Response<super::JoinResponse>, tonic::Status> {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::grpc::codec::SmallBufferCodec::default();
             let path = http::uri::PathAndQuery::from_static("/waxseal.v1.Raft/Join");
             let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("waxseal.v1.Raft", "Join"));
+            req.extensions_mut().insert(GrpcMethod::new("waxseal.v1.Raft", "Join"));
             self.inner.unary(req, path, codec).await
         }
         /// Changes the caller's address in the membership.
@@ -2521,14 +2856,18 @@ pub mod raft_client {
             &mut self,
             request: impl tonic::IntoRequest<super::MoveRequest>,
         ) -> std::result::Result<tonic::Response<super::JoinResponse>, tonic::Status> {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::grpc::codec::SmallBufferCodec::default();
             let path = http::uri::PathAndQuery::from_static("/waxseal.v1.Raft/Move");
             let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("waxseal.v1.Raft", "Move"));
+            req.extensions_mut().insert(GrpcMethod::new("waxseal.v1.Raft", "Move"));
             self.inner.unary(req, path, codec).await
         }
     }
@@ -2541,7 +2880,7 @@ pub mod raft_server {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
-        clippy::double_must_use
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with RaftServer.
@@ -2577,7 +2916,10 @@ pub mod raft_server {
         async fn campaign(
             &self,
             request: tonic::Request<super::CampaignRequest>,
-        ) -> std::result::Result<tonic::Response<super::CampaignResponse>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<super::CampaignResponse>,
+            tonic::Status,
+        >;
         /// Returns a manager's identity and the state of its log.
         async fn probe(
             &self,
@@ -2626,7 +2968,10 @@ pub mod raft_server {
                 max_encoding_message_size: None,
             }
         }
-        pub fn with_interceptor<F>(inner: T, interceptor: F) -> InterceptedService<Self, F>
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
         where
             F: tonic::service::Interceptor,
         {
@@ -2681,15 +3026,21 @@ pub mod raft_server {
                 "/waxseal.v1.Raft/Append" => {
                     #[allow(non_camel_case_types)]
                     struct AppendSvc<T: Raft>(pub Arc<T>);
-                    impl<T: Raft> tonic::server::UnaryService<super::AppendRequest> for AppendSvc<T> {
+                    impl<T: Raft> tonic::server::UnaryService<super::AppendRequest>
+                    for AppendSvc<T> {
                         type Response = super::AppendResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::AppendRequest>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut = async move { <T as Raft>::append(&inner, request).await };
+                            let fut = async move {
+                                <T as Raft>::append(&inner, request).await
+                            };
                             Box::pin(fut)
                         }
                     }
@@ -2718,15 +3069,21 @@ pub mod raft_server {
                 "/waxseal.v1.Raft/Vote" => {
                     #[allow(non_camel_case_types)]
                     struct VoteSvc<T: Raft>(pub Arc<T>);
-                    impl<T: Raft> tonic::server::UnaryService<super::VoteRequest> for VoteSvc<T> {
+                    impl<T: Raft> tonic::server::UnaryService<super::VoteRequest>
+                    for VoteSvc<T> {
                         type Response = super::VoteResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::VoteRequest>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut = async move { <T as Raft>::vote(&inner, request).await };
+                            let fut = async move {
+                                <T as Raft>::vote(&inner, request).await
+                            };
                             Box::pin(fut)
                         }
                     }
@@ -2755,15 +3112,21 @@ pub mod raft_server {
                 "/waxseal.v1.Raft/Poll" => {
                     #[allow(non_camel_case_types)]
                     struct PollSvc<T: Raft>(pub Arc<T>);
-                    impl<T: Raft> tonic::server::UnaryService<super::VoteRequest> for PollSvc<T> {
+                    impl<T: Raft> tonic::server::UnaryService<super::VoteRequest>
+                    for PollSvc<T> {
                         type Response = super::VoteResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::VoteRequest>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut = async move { <T as Raft>::poll(&inner, request).await };
+                            let fut = async move {
+                                <T as Raft>::poll(&inner, request).await
+                            };
                             Box::pin(fut)
                         }
                     }
@@ -2792,15 +3155,21 @@ pub mod raft_server {
                 "/waxseal.v1.Raft/Beat" => {
                     #[allow(non_camel_case_types)]
                     struct BeatSvc<T: Raft>(pub Arc<T>);
-                    impl<T: Raft> tonic::server::UnaryService<super::BeatRequest> for BeatSvc<T> {
+                    impl<T: Raft> tonic::server::UnaryService<super::BeatRequest>
+                    for BeatSvc<T> {
                         type Response = super::BeatResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::BeatRequest>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut = async move { <T as Raft>::beat(&inner, request).await };
+                            let fut = async move {
+                                <T as Raft>::beat(&inner, request).await
+                            };
                             Box::pin(fut)
                         }
                     }
@@ -2829,15 +3198,25 @@ pub mod raft_server {
                 "/waxseal.v1.Raft/Snapshot" => {
                     #[allow(non_camel_case_types)]
                     struct SnapshotSvc<T: Raft>(pub Arc<T>);
-                    impl<T: Raft> tonic::server::ClientStreamingService<super::SnapshotRequest> for SnapshotSvc<T> {
+                    impl<
+                        T: Raft,
+                    > tonic::server::ClientStreamingService<super::SnapshotRequest>
+                    for SnapshotSvc<T> {
                         type Response = super::VoteResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<tonic::Streaming<super::SnapshotRequest>>,
+                            request: tonic::Request<
+                                tonic::Streaming<super::SnapshotRequest>,
+                            >,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut = async move { <T as Raft>::snapshot(&inner, request).await };
+                            let fut = async move {
+                                <T as Raft>::snapshot(&inner, request).await
+                            };
                             Box::pin(fut)
                         }
                     }
@@ -2866,15 +3245,21 @@ pub mod raft_server {
                 "/waxseal.v1.Raft/Campaign" => {
                     #[allow(non_camel_case_types)]
                     struct CampaignSvc<T: Raft>(pub Arc<T>);
-                    impl<T: Raft> tonic::server::UnaryService<super::CampaignRequest> for CampaignSvc<T> {
+                    impl<T: Raft> tonic::server::UnaryService<super::CampaignRequest>
+                    for CampaignSvc<T> {
                         type Response = super::CampaignResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::CampaignRequest>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut = async move { <T as Raft>::campaign(&inner, request).await };
+                            let fut = async move {
+                                <T as Raft>::campaign(&inner, request).await
+                            };
                             Box::pin(fut)
                         }
                     }
@@ -2903,15 +3288,21 @@ pub mod raft_server {
                 "/waxseal.v1.Raft/Probe" => {
                     #[allow(non_camel_case_types)]
                     struct ProbeSvc<T: Raft>(pub Arc<T>);
-                    impl<T: Raft> tonic::server::UnaryService<super::ProbeRequest> for ProbeSvc<T> {
+                    impl<T: Raft> tonic::server::UnaryService<super::ProbeRequest>
+                    for ProbeSvc<T> {
                         type Response = super::ProbeResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::ProbeRequest>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut = async move { <T as Raft>::probe(&inner, request).await };
+                            let fut = async move {
+                                <T as Raft>::probe(&inner, request).await
+                            };
                             Box::pin(fut)
                         }
                     }
@@ -2940,15 +3331,21 @@ pub mod raft_server {
                 "/waxseal.v1.Raft/Reach" => {
                     #[allow(non_camel_case_types)]
                     struct ReachSvc<T: Raft>(pub Arc<T>);
-                    impl<T: Raft> tonic::server::UnaryService<super::ReachRequest> for ReachSvc<T> {
+                    impl<T: Raft> tonic::server::UnaryService<super::ReachRequest>
+                    for ReachSvc<T> {
                         type Response = super::ReachResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::ReachRequest>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut = async move { <T as Raft>::reach(&inner, request).await };
+                            let fut = async move {
+                                <T as Raft>::reach(&inner, request).await
+                            };
                             Box::pin(fut)
                         }
                     }
@@ -2977,15 +3374,21 @@ pub mod raft_server {
                 "/waxseal.v1.Raft/Learn" => {
                     #[allow(non_camel_case_types)]
                     struct LearnSvc<T: Raft>(pub Arc<T>);
-                    impl<T: Raft> tonic::server::UnaryService<super::JoinRequest> for LearnSvc<T> {
+                    impl<T: Raft> tonic::server::UnaryService<super::JoinRequest>
+                    for LearnSvc<T> {
                         type Response = super::JoinResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::JoinRequest>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut = async move { <T as Raft>::learn(&inner, request).await };
+                            let fut = async move {
+                                <T as Raft>::learn(&inner, request).await
+                            };
                             Box::pin(fut)
                         }
                     }
@@ -3014,15 +3417,21 @@ pub mod raft_server {
                 "/waxseal.v1.Raft/Join" => {
                     #[allow(non_camel_case_types)]
                     struct JoinSvc<T: Raft>(pub Arc<T>);
-                    impl<T: Raft> tonic::server::UnaryService<super::JoinRequest> for JoinSvc<T> {
+                    impl<T: Raft> tonic::server::UnaryService<super::JoinRequest>
+                    for JoinSvc<T> {
                         type Response = super::JoinResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::JoinRequest>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut = async move { <T as Raft>::join(&inner, request).await };
+                            let fut = async move {
+                                <T as Raft>::join(&inner, request).await
+                            };
                             Box::pin(fut)
                         }
                     }
@@ -3051,15 +3460,21 @@ pub mod raft_server {
                 "/waxseal.v1.Raft/Move" => {
                     #[allow(non_camel_case_types)]
                     struct MoveSvc<T: Raft>(pub Arc<T>);
-                    impl<T: Raft> tonic::server::UnaryService<super::MoveRequest> for MoveSvc<T> {
+                    impl<T: Raft> tonic::server::UnaryService<super::MoveRequest>
+                    for MoveSvc<T> {
                         type Response = super::JoinResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::MoveRequest>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut = async move { <T as Raft>::r#move(&inner, request).await };
+                            let fut = async move {
+                                <T as Raft>::r#move(&inner, request).await
+                            };
                             Box::pin(fut)
                         }
                     }
@@ -3085,19 +3500,25 @@ pub mod raft_server {
                     };
                     Box::pin(fut)
                 }
-                _ => Box::pin(async move {
-                    let mut response = http::Response::new(tonic::body::Body::default());
-                    let headers = response.headers_mut();
-                    headers.insert(
-                        tonic::Status::GRPC_STATUS,
-                        (tonic::Code::Unimplemented as i32).into(),
-                    );
-                    headers.insert(
-                        http::header::CONTENT_TYPE,
-                        tonic::metadata::GRPC_CONTENT_TYPE,
-                    );
-                    Ok(response)
-                }),
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
             }
         }
     }
@@ -3233,10 +3654,10 @@ pub mod root_path_client {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
-        clippy::double_must_use
+        clippy::double_must_use,
     )]
-    use tonic::codegen::http::Uri;
     use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
     /// Served by every manager. The response is a chain of signatures, so it needs no trusted channel.
     #[derive(Debug, Clone)]
     pub struct RootPathClient<T> {
@@ -3265,13 +3686,14 @@ pub mod root_path_client {
             F: tonic::service::Interceptor,
             T::ResponseBody: Default,
             T: tonic::codegen::Service<
-                    http::Request<tonic::body::Body>,
-                    Response = http::Response<
-                        <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
-                    >,
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
                 >,
-            <T as tonic::codegen::Service<http::Request<tonic::body::Body>>>::Error:
-                Into<StdError> + std::marker::Send + std::marker::Sync,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
         {
             RootPathClient::new(InterceptedService::new(inner, interceptor))
         }
@@ -3310,12 +3732,22 @@ pub mod root_path_client {
         pub async fn history(
             &mut self,
             request: impl tonic::IntoRequest<super::HistoryRequest>,
-        ) -> std::result::Result<tonic::Response<super::HistoryResponse>, tonic::Status> {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<super::HistoryResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::grpc::codec::SmallBufferCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/waxseal.v1.RootPath/History");
+            let path = http::uri::PathAndQuery::from_static(
+                "/waxseal.v1.RootPath/History",
+            );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("waxseal.v1.RootPath", "History"));
@@ -3326,14 +3758,18 @@ pub mod root_path_client {
             &mut self,
             request: impl tonic::IntoRequest<super::PathRequest>,
         ) -> std::result::Result<tonic::Response<super::PathResponse>, tonic::Status> {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::grpc::codec::SmallBufferCodec::default();
             let path = http::uri::PathAndQuery::from_static("/waxseal.v1.RootPath/Path");
             let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("waxseal.v1.RootPath", "Path"));
+            req.extensions_mut().insert(GrpcMethod::new("waxseal.v1.RootPath", "Path"));
             self.inner.unary(req, path, codec).await
         }
     }
@@ -3346,7 +3782,7 @@ pub mod root_path_server {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
-        clippy::double_must_use
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with RootPathServer.
@@ -3385,7 +3821,10 @@ pub mod root_path_server {
                 max_encoding_message_size: None,
             }
         }
-        pub fn with_interceptor<F>(inner: T, interceptor: F) -> InterceptedService<Self, F>
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
         where
             F: tonic::service::Interceptor,
         {
@@ -3440,16 +3879,21 @@ pub mod root_path_server {
                 "/waxseal.v1.RootPath/History" => {
                     #[allow(non_camel_case_types)]
                     struct HistorySvc<T: RootPath>(pub Arc<T>);
-                    impl<T: RootPath> tonic::server::UnaryService<super::HistoryRequest> for HistorySvc<T> {
+                    impl<T: RootPath> tonic::server::UnaryService<super::HistoryRequest>
+                    for HistorySvc<T> {
                         type Response = super::HistoryResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::HistoryRequest>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut =
-                                async move { <T as RootPath>::history(&inner, request).await };
+                            let fut = async move {
+                                <T as RootPath>::history(&inner, request).await
+                            };
                             Box::pin(fut)
                         }
                     }
@@ -3478,15 +3922,21 @@ pub mod root_path_server {
                 "/waxseal.v1.RootPath/Path" => {
                     #[allow(non_camel_case_types)]
                     struct PathSvc<T: RootPath>(pub Arc<T>);
-                    impl<T: RootPath> tonic::server::UnaryService<super::PathRequest> for PathSvc<T> {
+                    impl<T: RootPath> tonic::server::UnaryService<super::PathRequest>
+                    for PathSvc<T> {
                         type Response = super::PathResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::PathRequest>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut = async move { <T as RootPath>::path(&inner, request).await };
+                            let fut = async move {
+                                <T as RootPath>::path(&inner, request).await
+                            };
                             Box::pin(fut)
                         }
                     }
@@ -3512,19 +3962,25 @@ pub mod root_path_server {
                     };
                     Box::pin(fut)
                 }
-                _ => Box::pin(async move {
-                    let mut response = http::Response::new(tonic::body::Body::default());
-                    let headers = response.headers_mut();
-                    headers.insert(
-                        tonic::Status::GRPC_STATUS,
-                        (tonic::Code::Unimplemented as i32).into(),
-                    );
-                    headers.insert(
-                        http::header::CONTENT_TYPE,
-                        tonic::metadata::GRPC_CONTENT_TYPE,
-                    );
-                    Ok(response)
-                }),
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
             }
         }
     }
@@ -3554,10 +4010,10 @@ pub mod reclaim_client {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
-        clippy::double_must_use
+        clippy::double_must_use,
     )]
-    use tonic::codegen::http::Uri;
     use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
     /// Served by the leader, over TLS 1.3 only.
     #[derive(Debug, Clone)]
     pub struct ReclaimClient<T> {
@@ -3586,13 +4042,14 @@ pub mod reclaim_client {
             F: tonic::service::Interceptor,
             T::ResponseBody: Default,
             T: tonic::codegen::Service<
-                    http::Request<tonic::body::Body>,
-                    Response = http::Response<
-                        <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
-                    >,
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
                 >,
-            <T as tonic::codegen::Service<http::Request<tonic::body::Body>>>::Error:
-                Into<StdError> + std::marker::Send + std::marker::Sync,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
         {
             ReclaimClient::new(InterceptedService::new(inner, interceptor))
         }
@@ -3630,12 +4087,22 @@ pub mod reclaim_client {
         pub async fn reclaim(
             &mut self,
             request: impl tonic::IntoRequest<super::ReclaimRequest>,
-        ) -> std::result::Result<tonic::Response<super::ReclaimResponse>, tonic::Status> {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<super::ReclaimResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::grpc::codec::SmallBufferCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/waxseal.v1.Reclaim/Reclaim");
+            let path = http::uri::PathAndQuery::from_static(
+                "/waxseal.v1.Reclaim/Reclaim",
+            );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("waxseal.v1.Reclaim", "Reclaim"));
@@ -3647,12 +4114,22 @@ pub mod reclaim_client {
         pub async fn withdraw(
             &mut self,
             request: impl tonic::IntoRequest<super::WithdrawRequest>,
-        ) -> std::result::Result<tonic::Response<super::WithdrawResponse>, tonic::Status> {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<super::WithdrawResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::grpc::codec::SmallBufferCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/waxseal.v1.Reclaim/Withdraw");
+            let path = http::uri::PathAndQuery::from_static(
+                "/waxseal.v1.Reclaim/Withdraw",
+            );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("waxseal.v1.Reclaim", "Withdraw"));
@@ -3668,7 +4145,7 @@ pub mod reclaim_server {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
-        clippy::double_must_use
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with ReclaimServer.
@@ -3684,7 +4161,10 @@ pub mod reclaim_server {
         async fn withdraw(
             &self,
             request: tonic::Request<super::WithdrawRequest>,
-        ) -> std::result::Result<tonic::Response<super::WithdrawResponse>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<super::WithdrawResponse>,
+            tonic::Status,
+        >;
     }
     /// Served by the leader, over TLS 1.3 only.
     #[derive(Debug)]
@@ -3708,7 +4188,10 @@ pub mod reclaim_server {
                 max_encoding_message_size: None,
             }
         }
-        pub fn with_interceptor<F>(inner: T, interceptor: F) -> InterceptedService<Self, F>
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
         where
             F: tonic::service::Interceptor,
         {
@@ -3763,15 +4246,21 @@ pub mod reclaim_server {
                 "/waxseal.v1.Reclaim/Reclaim" => {
                     #[allow(non_camel_case_types)]
                     struct ReclaimSvc<T: Reclaim>(pub Arc<T>);
-                    impl<T: Reclaim> tonic::server::UnaryService<super::ReclaimRequest> for ReclaimSvc<T> {
+                    impl<T: Reclaim> tonic::server::UnaryService<super::ReclaimRequest>
+                    for ReclaimSvc<T> {
                         type Response = super::ReclaimResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::ReclaimRequest>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut = async move { <T as Reclaim>::reclaim(&inner, request).await };
+                            let fut = async move {
+                                <T as Reclaim>::reclaim(&inner, request).await
+                            };
                             Box::pin(fut)
                         }
                     }
@@ -3800,16 +4289,21 @@ pub mod reclaim_server {
                 "/waxseal.v1.Reclaim/Withdraw" => {
                     #[allow(non_camel_case_types)]
                     struct WithdrawSvc<T: Reclaim>(pub Arc<T>);
-                    impl<T: Reclaim> tonic::server::UnaryService<super::WithdrawRequest> for WithdrawSvc<T> {
+                    impl<T: Reclaim> tonic::server::UnaryService<super::WithdrawRequest>
+                    for WithdrawSvc<T> {
                         type Response = super::WithdrawResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::WithdrawRequest>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut =
-                                async move { <T as Reclaim>::withdraw(&inner, request).await };
+                            let fut = async move {
+                                <T as Reclaim>::withdraw(&inner, request).await
+                            };
                             Box::pin(fut)
                         }
                     }
@@ -3835,19 +4329,25 @@ pub mod reclaim_server {
                     };
                     Box::pin(fut)
                 }
-                _ => Box::pin(async move {
-                    let mut response = http::Response::new(tonic::body::Body::default());
-                    let headers = response.headers_mut();
-                    headers.insert(
-                        tonic::Status::GRPC_STATUS,
-                        (tonic::Code::Unimplemented as i32).into(),
-                    );
-                    headers.insert(
-                        http::header::CONTENT_TYPE,
-                        tonic::metadata::GRPC_CONTENT_TYPE,
-                    );
-                    Ok(response)
-                }),
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
             }
         }
     }
@@ -3904,7 +4404,9 @@ pub struct OtherEnginesResponse {
     pub is_alone: bool,
     /// The other connected engines that don't advertise their nodes' addresses. Since 0.5.0.
     #[prost(message, repeated, tag = "3")]
-    pub mismatched: ::prost::alloc::vec::Vec<::waxseal_cluster::objects::AdvertisedAddresses>,
+    pub mismatched: ::prost::alloc::vec::Vec<
+        ::waxseal_cluster::objects::AdvertisedAddresses,
+    >,
 }
 /// Generated client implementations.
 pub mod engines_client {
@@ -3914,10 +4416,10 @@ pub mod engines_client {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
-        clippy::double_must_use
+        clippy::double_must_use,
     )]
-    use tonic::codegen::http::Uri;
     use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
     /// Served by every manager to cluster members.
     #[derive(Debug, Clone)]
     pub struct EnginesClient<T> {
@@ -3946,13 +4448,14 @@ pub mod engines_client {
             F: tonic::service::Interceptor,
             T::ResponseBody: Default,
             T: tonic::codegen::Service<
-                    http::Request<tonic::body::Body>,
-                    Response = http::Response<
-                        <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
-                    >,
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
                 >,
-            <T as tonic::codegen::Service<http::Request<tonic::body::Body>>>::Error:
-                Into<StdError> + std::marker::Send + std::marker::Sync,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
         {
             EnginesClient::new(InterceptedService::new(inner, interceptor))
         }
@@ -3991,16 +4494,24 @@ pub mod engines_client {
         pub async fn others(
             &mut self,
             request: impl tonic::IntoRequest<super::OtherEnginesRequest>,
-        ) -> std::result::Result<tonic::Response<super::OtherEnginesResponse>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<super::OtherEnginesResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::grpc::codec::SmallBufferCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/waxseal.v1.Engines/Others");
+            let path = http::uri::PathAndQuery::from_static(
+                "/waxseal.v1.Engines/Others",
+            );
             let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("waxseal.v1.Engines", "Others"));
+            req.extensions_mut().insert(GrpcMethod::new("waxseal.v1.Engines", "Others"));
             self.inner.unary(req, path, codec).await
         }
         /// Used when the caller's daemon adopts the Docker Engine on its host. Offer announces the address
@@ -4008,30 +4519,43 @@ pub mod engines_client {
         pub async fn offer(
             &mut self,
             request: impl tonic::IntoRequest<super::OfferGateRequest>,
-        ) -> std::result::Result<tonic::Response<super::OfferGateResponse>, tonic::Status> {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<super::OfferGateResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::grpc::codec::SmallBufferCodec::default();
             let path = http::uri::PathAndQuery::from_static("/waxseal.v1.Engines/Offer");
             let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("waxseal.v1.Engines", "Offer"));
+            req.extensions_mut().insert(GrpcMethod::new("waxseal.v1.Engines", "Offer"));
             self.inner.unary(req, path, codec).await
         }
         pub async fn take(
             &mut self,
             request: impl tonic::IntoRequest<super::TakeEngineRequest>,
-        ) -> std::result::Result<tonic::Response<super::TakeEngineResponse>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<super::TakeEngineResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::grpc::codec::SmallBufferCodec::default();
             let path = http::uri::PathAndQuery::from_static("/waxseal.v1.Engines/Take");
             let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("waxseal.v1.Engines", "Take"));
+            req.extensions_mut().insert(GrpcMethod::new("waxseal.v1.Engines", "Take"));
             self.inner.unary(req, path, codec).await
         }
     }
@@ -4044,7 +4568,7 @@ pub mod engines_server {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
-        clippy::double_must_use
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with EnginesServer.
@@ -4054,17 +4578,26 @@ pub mod engines_server {
         async fn others(
             &self,
             request: tonic::Request<super::OtherEnginesRequest>,
-        ) -> std::result::Result<tonic::Response<super::OtherEnginesResponse>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<super::OtherEnginesResponse>,
+            tonic::Status,
+        >;
         /// Used when the caller's daemon adopts the Docker Engine on its host. Offer announces the address
         /// of the caller's gate, and Take then reports that the engine has connected to the gate.
         async fn offer(
             &self,
             request: tonic::Request<super::OfferGateRequest>,
-        ) -> std::result::Result<tonic::Response<super::OfferGateResponse>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<super::OfferGateResponse>,
+            tonic::Status,
+        >;
         async fn take(
             &self,
             request: tonic::Request<super::TakeEngineRequest>,
-        ) -> std::result::Result<tonic::Response<super::TakeEngineResponse>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<super::TakeEngineResponse>,
+            tonic::Status,
+        >;
     }
     /// Served by every manager to cluster members.
     #[derive(Debug)]
@@ -4088,7 +4621,10 @@ pub mod engines_server {
                 max_encoding_message_size: None,
             }
         }
-        pub fn with_interceptor<F>(inner: T, interceptor: F) -> InterceptedService<Self, F>
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
         where
             F: tonic::service::Interceptor,
         {
@@ -4143,15 +4679,23 @@ pub mod engines_server {
                 "/waxseal.v1.Engines/Others" => {
                     #[allow(non_camel_case_types)]
                     struct OthersSvc<T: Engines>(pub Arc<T>);
-                    impl<T: Engines> tonic::server::UnaryService<super::OtherEnginesRequest> for OthersSvc<T> {
+                    impl<
+                        T: Engines,
+                    > tonic::server::UnaryService<super::OtherEnginesRequest>
+                    for OthersSvc<T> {
                         type Response = super::OtherEnginesResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::OtherEnginesRequest>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut = async move { <T as Engines>::others(&inner, request).await };
+                            let fut = async move {
+                                <T as Engines>::others(&inner, request).await
+                            };
                             Box::pin(fut)
                         }
                     }
@@ -4180,15 +4724,21 @@ pub mod engines_server {
                 "/waxseal.v1.Engines/Offer" => {
                     #[allow(non_camel_case_types)]
                     struct OfferSvc<T: Engines>(pub Arc<T>);
-                    impl<T: Engines> tonic::server::UnaryService<super::OfferGateRequest> for OfferSvc<T> {
+                    impl<T: Engines> tonic::server::UnaryService<super::OfferGateRequest>
+                    for OfferSvc<T> {
                         type Response = super::OfferGateResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::OfferGateRequest>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut = async move { <T as Engines>::offer(&inner, request).await };
+                            let fut = async move {
+                                <T as Engines>::offer(&inner, request).await
+                            };
                             Box::pin(fut)
                         }
                     }
@@ -4217,15 +4767,23 @@ pub mod engines_server {
                 "/waxseal.v1.Engines/Take" => {
                     #[allow(non_camel_case_types)]
                     struct TakeSvc<T: Engines>(pub Arc<T>);
-                    impl<T: Engines> tonic::server::UnaryService<super::TakeEngineRequest> for TakeSvc<T> {
+                    impl<
+                        T: Engines,
+                    > tonic::server::UnaryService<super::TakeEngineRequest>
+                    for TakeSvc<T> {
                         type Response = super::TakeEngineResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::TakeEngineRequest>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut = async move { <T as Engines>::take(&inner, request).await };
+                            let fut = async move {
+                                <T as Engines>::take(&inner, request).await
+                            };
                             Box::pin(fut)
                         }
                     }
@@ -4251,19 +4809,25 @@ pub mod engines_server {
                     };
                     Box::pin(fut)
                 }
-                _ => Box::pin(async move {
-                    let mut response = http::Response::new(tonic::body::Body::default());
-                    let headers = response.headers_mut();
-                    headers.insert(
-                        tonic::Status::GRPC_STATUS,
-                        (tonic::Code::Unimplemented as i32).into(),
-                    );
-                    headers.insert(
-                        http::header::CONTENT_TYPE,
-                        tonic::metadata::GRPC_CONTENT_TYPE,
-                    );
-                    Ok(response)
-                }),
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
             }
         }
     }
@@ -4334,10 +4898,10 @@ pub mod machines_client {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
-        clippy::double_must_use
+        clippy::double_must_use,
     )]
-    use tonic::codegen::http::Uri;
     use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
     /// Served by the leader, over TLS 1.3 only.
     #[derive(Debug, Clone)]
     pub struct MachinesClient<T> {
@@ -4366,13 +4930,14 @@ pub mod machines_client {
             F: tonic::service::Interceptor,
             T::ResponseBody: Default,
             T: tonic::codegen::Service<
-                    http::Request<tonic::body::Body>,
-                    Response = http::Response<
-                        <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
-                    >,
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
                 >,
-            <T as tonic::codegen::Service<http::Request<tonic::body::Body>>>::Error:
-                Into<StdError> + std::marker::Send + std::marker::Sync,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
         {
             MachinesClient::new(InterceptedService::new(inner, interceptor))
         }
@@ -4411,13 +4976,22 @@ pub mod machines_client {
         pub async fn unlock(
             &mut self,
             request: impl tonic::IntoRequest<super::UnlockMachineRequest>,
-        ) -> std::result::Result<tonic::Response<super::UnlockMachineResponse>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<super::UnlockMachineResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::grpc::codec::SmallBufferCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/waxseal.v1.Machines/Unlock");
+            let path = http::uri::PathAndQuery::from_static(
+                "/waxseal.v1.Machines/Unlock",
+            );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("waxseal.v1.Machines", "Unlock"));
@@ -4428,14 +5002,20 @@ pub mod machines_client {
             &mut self,
             request: impl tonic::IntoRequest<super::FenceRequest>,
         ) -> std::result::Result<tonic::Response<super::FenceResponse>, tonic::Status> {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::grpc::codec::SmallBufferCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/waxseal.v1.Machines/Fence");
+            let path = http::uri::PathAndQuery::from_static(
+                "/waxseal.v1.Machines/Fence",
+            );
             let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("waxseal.v1.Machines", "Fence"));
+            req.extensions_mut().insert(GrpcMethod::new("waxseal.v1.Machines", "Fence"));
             self.inner.unary(req, path, codec).await
         }
     }
@@ -4448,7 +5028,7 @@ pub mod machines_server {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
-        clippy::double_must_use
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with MachinesServer.
@@ -4458,7 +5038,10 @@ pub mod machines_server {
         async fn unlock(
             &self,
             request: tonic::Request<super::UnlockMachineRequest>,
-        ) -> std::result::Result<tonic::Response<super::UnlockMachineResponse>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<super::UnlockMachineResponse>,
+            tonic::Status,
+        >;
         /// Lists the tasks that are running on the caller's host, and returns those that it must stop.
         async fn fence(
             &self,
@@ -4487,7 +5070,10 @@ pub mod machines_server {
                 max_encoding_message_size: None,
             }
         }
-        pub fn with_interceptor<F>(inner: T, interceptor: F) -> InterceptedService<Self, F>
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
         where
             F: tonic::service::Interceptor,
         {
@@ -4542,15 +5128,23 @@ pub mod machines_server {
                 "/waxseal.v1.Machines/Unlock" => {
                     #[allow(non_camel_case_types)]
                     struct UnlockSvc<T: Machines>(pub Arc<T>);
-                    impl<T: Machines> tonic::server::UnaryService<super::UnlockMachineRequest> for UnlockSvc<T> {
+                    impl<
+                        T: Machines,
+                    > tonic::server::UnaryService<super::UnlockMachineRequest>
+                    for UnlockSvc<T> {
                         type Response = super::UnlockMachineResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::UnlockMachineRequest>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut = async move { <T as Machines>::unlock(&inner, request).await };
+                            let fut = async move {
+                                <T as Machines>::unlock(&inner, request).await
+                            };
                             Box::pin(fut)
                         }
                     }
@@ -4579,15 +5173,21 @@ pub mod machines_server {
                 "/waxseal.v1.Machines/Fence" => {
                     #[allow(non_camel_case_types)]
                     struct FenceSvc<T: Machines>(pub Arc<T>);
-                    impl<T: Machines> tonic::server::UnaryService<super::FenceRequest> for FenceSvc<T> {
+                    impl<T: Machines> tonic::server::UnaryService<super::FenceRequest>
+                    for FenceSvc<T> {
                         type Response = super::FenceResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::FenceRequest>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut = async move { <T as Machines>::fence(&inner, request).await };
+                            let fut = async move {
+                                <T as Machines>::fence(&inner, request).await
+                            };
                             Box::pin(fut)
                         }
                     }
@@ -4613,19 +5213,25 @@ pub mod machines_server {
                     };
                     Box::pin(fut)
                 }
-                _ => Box::pin(async move {
-                    let mut response = http::Response::new(tonic::body::Body::default());
-                    let headers = response.headers_mut();
-                    headers.insert(
-                        tonic::Status::GRPC_STATUS,
-                        (tonic::Code::Unimplemented as i32).into(),
-                    );
-                    headers.insert(
-                        http::header::CONTENT_TYPE,
-                        tonic::metadata::GRPC_CONTENT_TYPE,
-                    );
-                    Ok(response)
-                }),
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
             }
         }
     }
