@@ -30,6 +30,8 @@ pub(crate) struct DiskVote {
     pub(crate) term: u64,
     #[prost(uint64, tag = "2")]
     pub(crate) leader: u64,
+    /// When a candidate wins, this flag is saved with the next write to the vote file. A crash can
+    /// lose the flag, but not the term or the candidate.
     #[prost(bool, tag = "3")]
     pub(crate) committed: bool,
 }
@@ -80,6 +82,7 @@ pub(crate) struct DiskState {
     #[prost(message, optional, tag = "6")]
     pub(crate) head: Option<DiskHead>,
     /// Creation time of the vote file, used to detect copies. 0 if unknown.
+    /// The unit is nanoseconds since the Unix epoch.
     #[prost(fixed64, tag = "7")]
     pub(crate) born: u64,
     /// Whether acknowledged entries may be missing because the log was copied or truncated.
@@ -93,6 +96,7 @@ pub(crate) struct DiskState {
     #[prost(uint64, tag = "10")]
     pub(crate) settled: u64,
     /// The first entry from each recent leader, oldest first.
+    /// It covers the last 64 leaders, including those whose entries were purged.
     #[prost(message, repeated, tag = "11")]
     pub(crate) leaders: Vec<DiskLogId>,
     /// The cause of a recovery that the cluster hasn't recorded yet.

@@ -21,6 +21,7 @@ pub(crate) struct GateRecord {
     #[prost(uint32, tag = "1")]
     pub(crate) format: u32,
     /// The gate CA's root certificate in PEM format.
+    /// It is used only for this engine, and is valid from 1970 to 9999.
     #[prost(string, tag = "2")]
     pub(crate) root_pem: String,
     /// The root's private key in PEM format.
@@ -39,6 +40,7 @@ pub(crate) struct GateRecord {
     #[prost(string, tag = "7")]
     pub(crate) node_id: String,
     /// The engine's latest description of itself.
+    /// It includes the `Waxseal` plugins that report the engine's limitations.
     #[prost(message, optional, tag = "8")]
     pub(crate) description: Option<NodeDescription>,
     /// The engine's previous node ID and its cluster's roots, kept while it still uses the

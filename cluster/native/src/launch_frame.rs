@@ -84,6 +84,7 @@ pub(crate) struct FileHeader {
 pub(crate) enum LaunchResponse {
     /// The task has files, and this process is about to execute its program. The shim continues
     /// when its standard input is closed, and then sends another response.
+    /// This lets the daemon watch the files before the program reads them.
     Armed { pid: u32 },
     /// The task's program is running.
     Started,

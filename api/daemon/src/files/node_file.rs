@@ -16,6 +16,8 @@ const CHECKSUM_FIELD_BYTES: usize = 5;
 const MAX_BYTES: usize = 1 << 20;
 
 /// The contents of `node.pb`.
+///
+/// A file with an empty cluster ID or node ID is damaged.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub(crate) struct NodeFile {
     /// Format version; see [`NODE_FILE_FORMAT`].
@@ -54,6 +56,7 @@ pub(crate) struct NodeFile {
     #[prost(string, tag = "12")]
     pub(crate) advertise_asked: String,
     /// True if the log is from an earlier membership and must be removed before a manager starts.
+    /// The daemon then also generates new log keys.
     #[prost(bool, tag = "13")]
     pub(crate) log_void: bool,
     /// True if the advertised address was assigned to this host, so it can be replaced when the
@@ -65,6 +68,7 @@ pub(crate) struct NodeFile {
     #[prost(fixed32, tag = "15")]
     pub(crate) checksum: u32,
     /// Absent if a daemon before 0.5.0 wrote the file.
+    /// The daemon then derives the addresses from the other fields and from `engine.pb`.
     #[prost(message, optional, tag = "16")]
     pub(crate) addresses: Option<StoredAddresses>,
     /// A feature level that the cluster has reached, or 0 if it's unknown. Only a manager records it.
@@ -81,10 +85,13 @@ pub(crate) struct StoredAddresses {
     pub(crate) advertise: Option<StoredBinding>,
     #[prost(message, optional, tag = "3")]
     pub(crate) data_path: Option<StoredBinding>,
+    /// The host's own address, if the node is behind NAT.
     #[prost(message, optional, tag = "4")]
     pub(crate) private: Option<StoredBinding>,
+    /// The data path address as the operator specified it.
     #[prost(string, tag = "5")]
     pub(crate) data_path_asked: String,
+    /// True if the engine advertised its private address before an upgrade or a takeover.
     #[prost(bool, tag = "6")]
     pub(crate) engine_advertises_private: bool,
 }
@@ -94,13 +101,16 @@ pub(crate) struct StoredAddresses {
 pub(crate) struct StoredBinding {
     #[prost(string, tag = "1")]
     pub(crate) address: String,
+    /// The address that `address` replaced.
     #[prost(string, tag = "2")]
     pub(crate) original: String,
     #[prost(bool, tag = "3")]
     pub(crate) was_local: bool,
     /// Empty if the interface is unknown.
+    /// If the address is then lost, the daemon uses the interface whose subnet contains it.
     #[prost(string, tag = "4")]
     pub(crate) interface: String,
+    /// The interface's other addresses.
     #[prost(string, repeated, tag = "5")]
     pub(crate) neighbors: Vec<String>,
 }
@@ -143,6 +153,8 @@ impl From<&ManagerAddress> for KnownManager {
 }
 
 /// A node's progress toward becoming a member.
+///
+/// Format 2 added phases 3 and 4. Any other value, including 0, means that the file is damaged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration)]
 #[repr(i32)]
 pub(crate) enum Phase {

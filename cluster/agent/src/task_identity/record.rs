@@ -34,6 +34,7 @@ pub(super) struct Record {
     #[prost(message, optional, tag = "8")]
     pub(super) tokens: Option<Lease>,
     /// Only the fields of the view that make up the trust bundle.
+    /// These are the trust domain, roots, token keys, sequence number, and bundle generation.
     #[prost(message, optional, tag = "9")]
     pub(super) bundle: Option<IdentityView>,
     #[prost(message, optional, boxed, tag = "10")]

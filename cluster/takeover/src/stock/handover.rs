@@ -4,6 +4,11 @@
 //! advance. However, the engine converts any unencrypted files that an old Docker version left, so
 //! this module provides the state in that format. The snapshot file is a named pipe, so the state
 //! is never on disk as plaintext.
+//!
+//! Waxseal writes a segment with one empty entry to `raft/wal-v3`, and creates the named pipe
+//! `raft/snap-v3/first.snap`. The snapshot is in term 1. Before Waxseal sends it, Waxseal reads the
+//! engine's new Raft key and writes the encrypted segment to `raft/wal-v3-encrypted`. If that
+//! fails, the engine converts the unencrypted segment.
 
 use std::{
     fs::{self, DirBuilder, File},

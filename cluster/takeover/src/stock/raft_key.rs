@@ -1,4 +1,12 @@
 //! The encrypted records in a stock manager's files, which use NaCl's secretbox.
+//!
+//! A record is a protobuf message with an algorithm (1), data (2), and a nonce (3).
+//!
+//! | Algorithm | Meaning |
+//! |---|---|
+//! | 0 | Plaintext, which Waxseal accepts only in the key file |
+//! | 1 | XSalsa20-Poly1305, with a 24-byte nonce and the tag before the ciphertext |
+//! | 2 | Fernet, which FIPS mode uses and Waxseal doesn't support |
 
 use std::io;
 

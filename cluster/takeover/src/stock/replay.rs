@@ -3,6 +3,13 @@
 //! A new leader can replace entries that aren't committed, so each entry waits in memory until the
 //! log shows that it is committed. The commit index on disk can lag behind writes that a client saw
 //! succeed, so the entries that are still waiting at the end of the log are applied too.
+//!
+//! An entry of type 0 is a transaction with an ID (1) and actions (2). Field 1 of an action is 1 to
+//! create, 2 to update, or 3 to remove, and the entire object follows. A transaction is skipped and
+//! reported if it creates an existing object, or updates or removes a missing object.
+//!
+//! An entry of type 1 changes the membership. It has an ID (1), a change (2), a Raft ID (3), and a
+//! member (4). The change is 0 to add, 1 to remove, or 2 to update.
 
 use std::collections::{BTreeMap, VecDeque};
 

@@ -1,4 +1,12 @@
 //! Raft snapshots, which hold all members and objects as of one log entry.
+//!
+//! | Message | Fields |
+//! |---|---|
+//! | File | CRC-32C of the body (1), body (2) |
+//! | Body | Encrypted state (1), metadata (2) |
+//! | Metadata | Voters (1), index (2), term (3) |
+//! | State | Version, which must be 0 (1), membership (2), objects (3) |
+//! | Membership | Members (1), removed Raft IDs (2) |
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,19 @@
 //! The framing and checksums of etcd's write-ahead log. [`Replay`] interprets the records.
+//!
+//! A record is a protobuf message with a type (1), a checksum (2), and data (3). The checksum is
+//! the CRC-32C of the data of all records so far, including those in earlier segments.
+//!
+//! | Type | Data |
+//! |---|---|
+//! | 1 | The member that wrote the log |
+//! | 2 | An entry: type (1), term (2), index (3), and an encrypted record (4) |
+//! | 3 | The term (1), vote (2), and commit index (3) |
+//! | 4 | None; the checksum continues from the previous segment |
+//! | 5 | A snapshot's index (1), term (2), and voters (3) |
+//!
+//! An incomplete last record is ignored and reported, but only if nothing except zeros follows it.
+//! If the file ends inside a record and is smaller than a full segment, the file was truncated,
+//! which is an error. So is any other damage, a missing segment, or an unknown type.
 
 use std::io::{BufRead, BufReader, Read};
 

@@ -4,6 +4,10 @@
 //! leader's host is lost at that point, these logs are the only copies of the swarm's state. Hard
 //! links keep them, including every entry that Docker appends until the end, and even if the daemon
 //! isn't running.
+//!
+//! Until this host's Waxseal manager has the state, the links are in `raft/waxseal-last-log` in the
+//! engine's `swarm` directory. That subdirectory has the same layout as a `swarm` directory, with
+//! copies of Docker's key file, certificate, and addresses.
 
 use std::{
     fs::{self, DirBuilder, File},

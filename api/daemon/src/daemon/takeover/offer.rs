@@ -40,6 +40,7 @@ pub(super) struct Offer {
     /// The engine's manager certificate, which the takeover invalidates.
     #[prost(bytes = "vec", tag = "3")]
     engine_certificate: Vec<u8>,
+    /// The gate's address and root.
     #[prost(message, optional, tag = "4")]
     gate: Option<EngineMove>,
     /// The highest feature level that the daemon supports.
