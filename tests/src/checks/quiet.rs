@@ -1,4 +1,7 @@
 //! Checks that healthy work raises no alarms. The simulator and the scenarios share this work.
+//!
+//! `stays_quiet` polls the findings while it runs the activities. The simulator runs them in a
+//! seeded order, and one scenario runs them with real engines.
 
 use std::{
     collections::BTreeMap,

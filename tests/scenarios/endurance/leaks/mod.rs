@@ -3,6 +3,10 @@
 //! Every run verifies that descriptors, mounts, task directories, and child processes return to
 //! their baseline after each round. A long run also verifies that everything else levels off. It
 //! lasts an hour with `WAXSEAL_LONG=1`, or as long as `WAXSEAL_LEAK_MINUTES` specifies.
+//!
+//! A long run fails if memory grows by more than about 1 MiB between its second and last quarters.
+//! By design, the audit log grows up to 1 GiB, and managers keep a record of each departed node
+//! until its certificate expires.
 
 mod churn;
 mod trend;

@@ -8,6 +8,21 @@
 //! | `WAXSEAL_SECONDS` | Runs for this long, but at least until everything has happened once |
 //!
 //! The seed determines the order and the delays. Elections and the clients' timing still vary.
+//!
+//! The history must have these properties:
+//!
+//! - Reads, including lists and backups, are linearizable.
+//! - No acknowledged write is lost, and no rejected write took effect.
+//! - Every change is in the audit log exactly once.
+//! - Every task runs with the current secret data and a certificate under the current root.
+//!
+//! The checker must also reject altered histories, which shows that it can fail. It has these
+//! limits:
+//!
+//! - It doesn't check which older secret versions are pruned.
+//! - It allows two concurrent removals of the same object to both succeed.
+//! - For rotations and identity renewals, it checks only the number of audit records. If a
+//!   request's outcome is unknown, its record is optional.
 
 mod changes;
 mod cluster;

@@ -1,4 +1,15 @@
 //! Tests clusters on networks that aren't one flat segment, and changes to a node's addresses.
+//!
+//! The networks are built from network namespaces: 1:1 NAT with and without hairpinning, a VPN that
+//! comes up late, a separate data path, floating addresses, and IPv6 only. On each network, the
+//! scenarios check overlay traffic, a certificate renewal, a reboot, and that `waxseal doctor` ends
+//! up without warnings. They have these limits:
+//!
+//! - The VPN is simulated with a virtual Ethernet interface.
+//! - A reboot restarts the daemon and the engine, but not the kernel.
+//! - They don't cover virtual IPs, the routing mesh, or encrypted networks.
+//! - Docker Engine 20.10 can't carry overlay traffic between IPv6 hosts. With that version, the
+//!   IPv6 scenario checks that `waxseal doctor` reports the problem.
 
 mod command;
 mod daemons;

@@ -2,6 +2,10 @@
 //!
 //! The regular run uses fixed seeds, and `tests/run --long` adds new ones. To repeat one seed, set
 //! `WAXSEAL_SEED`.
+//!
+//! A seed selects the restart policy and a series of updates, crashes, rollbacks, and scaling
+//! steps. After each step, both clusters must have the same running tasks and update state. Each
+//! cluster has only one engine, so the orchestrator's unit tests cover drains and host ports.
 
 mod story;
 

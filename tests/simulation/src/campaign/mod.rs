@@ -1,4 +1,36 @@
 //! Plays a schedule of changes and faults against a cluster under load, and checks the results.
+//!
+//! A run must pass these checks:
+//!
+//! - While a majority of the managers are healthy, writes succeed and healthy nodes have sessions.
+//!   About a quarter of the rounds check this.
+//! - After the faults end, sessions, roles, certificates, and Raft membership agree, and CA
+//!   rotations finish. The limit is 90 seconds, or 270 seconds after a clock fault.
+//! - Acknowledged changes have taken effect, and the history passes the robustness test's checker.
+//! - An operator who follows the advice from `waxseal status` doesn't lose quorum or any data that
+//!   a surviving manager had at the last check.
+//! - Every healthy manager reports each lasting fault or the loss of quorum. Those findings clear
+//!   when the faults are healed. However, a cluster with fewer than three managers can warn about
+//!   its clock after months offline.
+//! - The managers report exposed keys only after a manager is revoked or forcibly removed, and an
+//!   outdated backup only after a loss of trust or a key rotation.
+//! - Workers reject a manager once they know that it was demoted, removed, or revoked. That host
+//!   starts from a copy of its data, and may then force a new cluster or restore its own backup.
+//!   For 12 seconds, it responds at every address that the workers call. The workers must not open
+//!   a session, change their tasks or their list of managers, or go back in the trust history. They
+//!   must then return to the real managers.
+//! - Only a recovery makes a node wait because of an unsaved value or a certificate without a
+//!   record.
+//! - Unless it was offline during `ca rotate --compromised`, a worker needs `waxseal node rejoin`
+//!   only if the recovered state predates a loss of trust that the worker has seen. It has to leave
+//!   and join again only if the recovered state doesn't list it as a worker.
+//!
+//! The campaign has these limits:
+//!
+//! - An existing fault can continue during an unlock key rotation, a backup, or a recovery, but a
+//!   new fault can't start until the command returns.
+//! - A former manager runs the unmodified daemon, so it doesn't forge certificates or replay
+//!   messages.
 
 mod advice;
 mod agreement;
