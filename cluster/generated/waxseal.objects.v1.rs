@@ -101,6 +101,23 @@ pub struct Platform {
     #[prost(string, tag = "2")]
     pub os: ::prost::alloc::string::String,
 }
+/// A node's plugin. Waxseal nodes report their capabilities as plugins of type `Waxseal`, with these
+/// names:
+///
+/// * `host`: The node runs native tasks.
+/// * `limits`: The node enforces resource limits for native tasks.
+/// * `engine`: The node runs containers.
+/// * `contents`: The node can change secrets and configs in running tasks.
+/// * `identity`: The node can give tasks identities.
+/// * `variables`: The node can set environment variables from secrets.
+/// * `engine-offline`: The node's Docker Engine is stopped or hasn't joined the gate.
+/// * `engine-lost`: The engine had joined the gate and stopped responding.
+/// * `no-overlay`: The engine can't create overlay networks. The `overlay` plugin is then omitted.
+/// * `isolated-overlay`: The node's overlay networks can't reach other hosts.
+/// * `rootless`: The node's daemon doesn't run as root.
+/// * `memory-N`: The daemon may use only N bytes of memory, which is less than its host has.
+/// * `source-NAME`: The node has the program `NAME` in `secret-commands`.
+/// * `level-N`: The node supports feature level N. The default is 1.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PluginDescription {
     #[prost(string, tag = "1")]
@@ -221,7 +238,9 @@ pub struct RequestSource {
     #[prost(string, tag = "2")]
     pub token: ::prost::alloc::string::String,
 }
-/// The record of a requested certificate, kept until some time after it expires.
+/// The record of a requested certificate, kept until some time after it expires. Requires feature
+/// level 3. From level 14, the record of the certificate that a node last used is kept after that
+/// certificate expires.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CertificateRecord {
     #[prost(bytes = "vec", tag = "1")]
@@ -264,7 +283,7 @@ pub struct Revocation {
     #[prost(string, tag = "3")]
     pub reason: ::prost::alloc::string::String,
 }
-/// A join token with limits. Its secret isn't stored.
+/// A join token with limits. Its secret isn't stored. Requires feature level 3.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct LimitedToken {
     #[prost(string, tag = "1")]
@@ -329,7 +348,7 @@ pub struct SignerTrouble {
     pub since: ::core::option::Option<::prost_types::Timestamp>,
     #[prost(string, tag = "2")]
     pub error: ::prost::alloc::string::String,
-    /// Requires feature level 19.
+    /// The cause of `error`. Requires feature level 19.
     #[prost(enumeration = "signer_trouble::Cause", tag = "495")]
     pub cause: i32,
 }
@@ -440,7 +459,8 @@ pub struct Node {
     /// Set if a host proved possession of the key for a certificate that was replaced.
     #[prost(message, optional, tag = "141")]
     pub possible_clone: ::core::option::Option<PossibleClone>,
-    /// Set while the node is waiting for an operator to approve its rejoin request.
+    /// Set while the node is waiting for an operator to approve its rejoin request. From feature
+    /// level 17, a session that uses the same certificate clears this field.
     #[prost(message, optional, tag = "142")]
     pub pending_return: ::core::option::Option<PendingReturn>,
     /// An operator's approval for the holder of this key to rejoin.
@@ -449,52 +469,65 @@ pub struct Node {
     /// The node's most recent rejoin by proof of possession.
     #[prost(message, optional, tag = "144")]
     pub last_return: ::core::option::Option<LastReturn>,
-    /// When `--force-new-cluster` split the swarm and left this manager in the other one.
+    /// When `--force-new-cluster` split the swarm and left this manager in the other one. Requires
+    /// feature level 6.
     #[prost(message, optional, tag = "150")]
     pub parted_at: ::core::option::Option<::prost_types::Timestamp>,
     /// The node's address in the ingress network and in each overlay network in which it has or had
-    /// tasks. Engines load-balance traffic from these addresses.
+    /// tasks. Engines load-balance traffic from these addresses. Requires feature level 7. From
+    /// level 8, a Waxseal node with an attached engine gets addresses like a stock engine.
     #[prost(message, repeated, tag = "170")]
     pub addresses: ::prost::alloc::vec::Vec<NetworkAddress>,
-    /// Time of the newest gossip key that the node received.
+    /// Lamport time of the newest gossip key that the node confirmed. Requires feature level 7.
     #[prost(uint64, tag = "171")]
     pub network_keys_seen: u64,
-    /// Set while this Docker Engine is being moved behind the daemon on its host.
+    /// Set while this Docker Engine is being moved behind the daemon on its host. Requires feature
+    /// level 8.
     #[prost(message, optional, tag = "180")]
     pub engine_move: ::core::option::Option<EngineMove>,
-    /// Node ID of the engine that this node is taking over. For a stock manager that was taken over,
-    /// this is the node's own ID.
+    /// Node ID of the engine that this node is taking over, until the merge finishes. Requires feature
+    /// level 8. From level 10, the node's own ID marks a stock manager that was taken over, and whose
+    /// engine is still being redirected to the gate.
     #[prost(string, tag = "181")]
     pub takes_engine: ::prost::alloc::string::String,
     /// The public key that authenticates this manager when it is locked, and its unlock secret.
+    /// Requires feature level 9.
     #[prost(message, optional, tag = "190")]
     pub machine: ::core::option::Option<MachineRecord>,
     /// Epoch of the unlock key that this manager confirmed it uses; 0 if it has not confirmed one.
+    /// Requires feature level 10.
     #[prost(uint64, tag = "230")]
     pub unlock_key_epoch: u64,
     /// True if this manager failed to write that key to its key file or through its save command.
+    /// Requires feature level 14.
     #[prost(bool, tag = "231")]
     pub unlock_key_unsaved: bool,
     /// Set if the record was restored from a backup. The node has no access until it is approved.
+    /// Requires feature level 9.
     #[prost(message, optional, tag = "195")]
     pub restored: ::core::option::Option<RestoredNode>,
-    /// The object's version when its spec last changed, or 0 if that predates this field.
+    /// The object's version when its spec last changed, or 0 if that predates this field. Requires
+    /// feature level 9.
     #[prost(uint64, tag = "200")]
     pub spec_changed: u64,
     /// Set during a recovery, and cleared when the node opens its next session. If it lists any
     /// values, the node can't open a session, which would stop the tasks that have the only copies.
+    /// Requires feature level 15.
     #[prost(message, optional, boxed, tag = "320")]
     pub unsaved_values: ::core::option::Option<::prost::alloc::boxed::Box<HeldValues>>,
-    /// The position of the lost state that last triggered a check of this node's values.
+    /// The position of the lost state that last triggered a check of this node's values. Requires
+    /// feature level 17.
     #[prost(message, optional, tag = "350")]
     pub checked_position: ::core::option::Option<StatePosition>,
     /// The number of the link that released the node to Docker's managers, once it has confirmed that.
+    /// Requires feature level 17.
     #[prost(uint64, tag = "351")]
     pub released_at: u64,
     /// Absent for a stock Docker Engine, for a daemon before 0.5.0, and below feature level 18.
     #[prost(message, optional, tag = "360")]
     pub advertised: ::core::option::Option<AdvertisedAddresses>,
     /// Empty for a stock Docker Engine, for a daemon before 0.6.0, and below feature level 19.
+    /// Automatic subnets avoid these routes. There are at most 256.
     #[prost(message, repeated, tag = "485")]
     pub routes: ::prost::alloc::vec::Vec<HostRoute>,
     /// When the description began reporting the engine as offline. Absent below feature level 19.
@@ -552,7 +585,7 @@ pub struct MachineRecord {
     /// Each time that the secret was handed out in the last 24 hours, oldest first.
     #[prost(message, repeated, tag = "5")]
     pub unlocks: ::prost::alloc::vec::Vec<MachineUnlock>,
-    /// When the manager last confirmed that it is running. Absent below feature level 10.
+    /// When the manager last enrolled or confirmed that it is running. Absent below feature level 10.
     #[prost(message, optional, tag = "230")]
     pub seen_at: ::core::option::Option<::prost_types::Timestamp>,
 }
@@ -667,6 +700,7 @@ pub struct Secret {
     pub spec: ::core::option::Option<SecretSpec>,
     #[prost(bool, tag = "4")]
     pub internal: bool,
+    /// Absent if the secret has only its first version. Requires feature level 9.
     #[prost(message, optional, boxed, tag = "190")]
     pub history: ::core::option::Option<::prost::alloc::boxed::Box<VersionHistory>>,
     /// Absent if the default policy applies.
@@ -679,6 +713,7 @@ pub struct Secret {
     #[prost(message, optional, boxed, tag = "300")]
     pub origin: ::core::option::Option<::prost::alloc::boxed::Box<SecretOrigin>>,
     /// The state version at which the secret last got a generated value, or 0 below feature level 15.
+    /// The value isn't backed up as long as this exceeds `Cluster.backup_version`.
     #[prost(uint64, tag = "320")]
     pub generated_in: u64,
     /// Set only in messages to nodes: true if this version is a generated value.
@@ -704,10 +739,12 @@ pub struct SecretOrigin {
     /// that stack's behalf. Empty below feature level 15.
     #[prost(string, tag = "330")]
     pub released_stack: ::prost::alloc::string::String,
-    /// True if that stack had no grant for the reference, so the secret still needs one.
+    /// True if that stack had no grant for the reference, so the secret still needs one. Requires
+    /// feature level 15.
     #[prost(bool, tag = "331")]
     pub needs_grant: bool,
     /// The latest certificate from an ACME source, which may be for names that the secret had before.
+    /// Requires feature level 17.
     #[prost(message, optional, boxed, tag = "380")]
     pub certificate: ::core::option::Option<::prost::alloc::boxed::Box<AcmeCertificate>>,
     #[prost(oneof = "secret_origin::From", tags = "1, 2")]
@@ -825,7 +862,8 @@ pub struct SourcedValue {
     #[prost(string, tag = "3")]
     pub field: ::prost::alloc::string::String,
 }
-/// The services that may use a secret or config.
+/// The services that may use a secret or config. Both lists are sorted, and an empty policy allows
+/// nothing. Policies aren't sent to nodes. Requires feature level 11.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct UsePolicy {
     /// Lowercase names of stacks, all of whose services may use it.
@@ -848,23 +886,28 @@ pub struct VersionHistory {
     /// The versions that are kept, ordered by number, without their data.
     #[prost(message, repeated, tag = "3")]
     pub versions: ::prost::alloc::vec::Vec<VersionRecord>,
-    /// When an operator last chose the current version. Automatic rollbacks don't set this.
+    /// When an operator last chose the current version. Automatic rollbacks don't set this. Requires
+    /// feature level 10.
     #[prost(message, optional, tag = "211")]
     pub decided_at: ::core::option::Option<::prost_types::Timestamp>,
     /// The store has invalidated the values of all lower versions. 0 if it hasn't invalidated any.
+    /// Requires feature level 15.
     #[prost(uint64, tag = "320")]
     pub valid_from: u64,
     /// The state version of the latest deploy that supplied data. It is 0 if there is none, or if an
-    /// operator's choice has replaced its result. Below feature level 17, only safe rollouts set it.
+    /// operator's choice has replaced its result. Requires feature level 15. Below level 17, only safe
+    /// rollouts set it.
     #[prost(uint64, tag = "321")]
     pub deployed_in: u64,
-    /// The time at which a deploy reverted the file, after version `last` was rolled back.
+    /// The time at which a deploy reverted the file, after version `last` was rolled back. This field
+    /// and the next one require feature level 15.
     #[prost(message, optional, tag = "322")]
     pub reverted_at: ::core::option::Option<::prost_types::Timestamp>,
     /// The version that the stack has supplied since `reverted_at`. Ignored if that field is absent.
     #[prost(uint64, tag = "323")]
     pub reverted_to: u64,
     /// Set instead of `decided_at` if the operator's last choice kept the newer data in tasks.
+    /// Requires feature level 16.
     #[prost(message, optional, tag = "324")]
     pub saved_at: ::core::option::Option<::prost_types::Timestamp>,
     /// The state version of the latest deploy that supplied data. Unlike `deployed_in`, it is never
@@ -897,6 +940,7 @@ pub struct VersionRecord {
     /// Who created the version. Empty below feature level 11.
     #[prost(string, tag = "280")]
     pub created_by: ::prost::alloc::string::String,
+    /// This field and the next four require feature level 15.
     #[prost(enumeration = "version_record::Rollout", tag = "320")]
     pub rollout: i32,
     /// IDs of the services in which one task must succeed with this version before the others get it.
@@ -908,23 +952,30 @@ pub struct VersionRecord {
     /// When this version would have been dropped from the history if it weren't a generated value.
     #[prost(message, optional, tag = "323")]
     pub surplus_since: ::core::option::Option<::prost_types::Timestamp>,
-    /// True if `was_generated` is only a guess, made when the cluster reached feature level 15.
+    /// True if `was_generated` is only a guess. The command that raises the feature level to 15 sets
+    /// both fields in secrets that may have used the `generate` driver before. It marks the versions
+    /// that have 8 to 1,024 characters of the unpadded Base64 alphabet, unless they are known to come
+    /// from a deploy or a source. Such a version never becomes current automatically when a removed
+    /// secret is created again.
     #[prost(bool, tag = "324")]
     pub is_guessed: bool,
     /// What `problem` describes. Absent if the version was rejected below feature level 17.
+    /// `cluster/src/versions/rejection.rs` then reads the cause from `problem`.
     #[prost(message, optional, tag = "360")]
     pub rejection: ::core::option::Option<Rejection>,
-    /// True if tasks get this version by being replaced, unless their service forbids that.
+    /// True if tasks get this version by being replaced, unless their service forbids that. Requires
+    /// feature level 17.
     #[prost(bool, tag = "361")]
     pub replaces_tasks: bool,
     /// True if the version's rollout began at feature level 19 or later. Tasks must then read the
-    /// version, and new tasks don't get it once it's rejected.
+    /// version, and new tasks don't get it once it's rejected, unless `is_selected` is set.
     #[prost(bool, tag = "440")]
     pub is_enforced: bool,
-    /// True if an operator selected this version after it was created.
+    /// True if an operator selected this version after it was created. Requires feature level 19.
     #[prost(bool, tag = "441")]
     pub is_selected: bool,
     /// IDs of the services that have had a task that didn't read this version in time, oldest first.
+    /// Requires feature level 19.
     #[prost(string, repeated, tag = "442")]
     pub unread_by: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
@@ -1035,8 +1086,9 @@ pub struct TaskVersions {
     /// The versions that the task had when the order was issued, also omitting version 1.
     #[prost(message, repeated, tag = "2")]
     pub before: ::prost::alloc::vec::Vec<ObjectVersion>,
-    /// The order's number, which increases with each order for the task. It is 0 if the task keeps
-    /// the versions that it started with.
+    /// The order's number, which increases with each order for the task. It is 0 if the task keeps the
+    /// versions that it started with. From feature level 10, new values are microseconds since the
+    /// Unix epoch, so they're greater than all earlier values.
     #[prost(uint64, tag = "3")]
     pub changed: u64,
     /// The signal to send after the files have changed, such as `HUP`.
@@ -1063,7 +1115,8 @@ pub struct TaskVersions {
     /// didn't exit, and below feature level 15.
     #[prost(enumeration = "TaskState", tag = "321")]
     pub predecessor_exit: i32,
-    /// Absent until the leader has looked up the task's image. Omitted in messages to nodes.
+    /// Absent until the leader has looked up the task's image. Omitted in messages to nodes. Requires
+    /// feature level 15.
     #[prost(message, optional, tag = "322")]
     pub image_check: ::core::option::Option<ImageCheck>,
     /// Absent if the replica was working, and below feature level 17. Omitted in messages to nodes.
@@ -1143,7 +1196,7 @@ pub struct ReceivedChange {
     #[prost(bool, tag = "320")]
     pub interrupts_trial: bool,
     /// The version that the task last read, if it never read `previous`, and otherwise 0. Set only for
-    /// secrets from an ACME source.
+    /// secrets from an ACME source. Requires feature level 17.
     #[prost(uint64, tag = "380")]
     pub last_read: u64,
 }
@@ -1182,14 +1235,18 @@ pub struct VersionReport {
     /// has read it, `TaskVersions.image_check` overrides the estimate.
     #[prost(uint64, tag = "320")]
     pub health_check_millis: u64,
-    /// True if the task may have started with the versions of an update that isn't complete.
+    /// True if the task may have started with the versions of an update that isn't complete. Requires
+    /// feature level 15.
     #[prost(bool, tag = "321")]
     pub is_unverified: bool,
-    /// Sorted by object ID. An object is omitted if the node can't tell. Requires feature level 17.
+    /// Sorted by object ID. An object is omitted if the node can't tell. Requires feature level 17. A
+    /// report that changes only this field doesn't change the task's `meta` or
+    /// `TaskStatus.applied_at`.
     #[prost(message, repeated, tag = "340")]
     pub reads: ::prost::alloc::vec::Vec<ValueRead>,
     /// The versions with which the container has passed as many health checks in a row as would have
-    /// to fail to make it unhealthy. Includes version 1. Requires feature level 18.
+    /// to fail to make it unhealthy. Includes version 1. Requires feature level 18. A node withdraws
+    /// an entry when the task first reads that version.
     #[prost(message, repeated, tag = "400")]
     pub passed: ::prost::alloc::vec::Vec<ObjectVersion>,
     /// Sorted IDs of the secrets and configs for which the node is certain that no process opened any
@@ -1232,6 +1289,7 @@ pub struct Config {
     pub meta: ::core::option::Option<Meta>,
     #[prost(message, optional, tag = "3")]
     pub spec: ::core::option::Option<ConfigSpec>,
+    /// Absent if the config has only its first version. Requires feature level 9.
     #[prost(message, optional, boxed, tag = "190")]
     pub history: ::core::option::Option<::prost::alloc::boxed::Box<VersionHistory>>,
     /// Absent if the default policy applies.
@@ -1241,17 +1299,21 @@ pub struct Config {
     #[prost(string, tag = "280")]
     pub created_by: ::prost::alloc::string::String,
 }
+/// The secret and config values of a node's tasks. A node also keeps this message, without digests,
+/// in `held-values.pb` in its exec root.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct HeldValues {
     #[prost(message, repeated, tag = "1")]
     pub values: ::prost::alloc::vec::Vec<HeldValue>,
-    /// In a node's record, the time of the first recovery since the node's last session.
+    /// In a node's record, the time of the first recovery since the node's last session. From feature
+    /// level 16, versions that were created later are compared by digest instead of by number.
     #[prost(message, optional, tag = "2")]
     pub since: ::core::option::Option<::prost_types::Timestamp>,
     /// True if the node's tasks may have more values than the list shows.
     #[prost(bool, tag = "3")]
     pub is_partial: bool,
     /// In a node's record, true if an operator approved the node once all of these values were saved.
+    /// The node's next report then clears the list, unless that report has other values.
     #[prost(bool, tag = "4")]
     pub is_approved: bool,
     /// On a node, the state that assigned these values.
@@ -1758,6 +1820,8 @@ pub struct ContainerSpec {
     pub mounts: ::prost::alloc::vec::Vec<Mount>,
     #[prost(message, optional, tag = "9")]
     pub stop_grace_period: ::core::option::Option<::prost_types::Duration>,
+    /// Commands and snapshots store the registry credentials unchanged. In memory, a manager removes
+    /// them from the spec and encrypts them (`cluster/src/state/credentials.rs`).
     #[prost(message, optional, tag = "10")]
     pub pull_options: ::core::option::Option<container_spec::PullOptions>,
     #[prost(string, repeated, tag = "11")]
@@ -2232,8 +2296,15 @@ pub struct ReplicatedJob {
 pub struct GlobalJob {}
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ServiceSpec {
+    /// From feature level 15, the labels `waxseal.secrets.delay`, `waxseal.secrets.monitor`, and
+    /// `waxseal.identity.lifetime` can have several units, as in `1m30s`.
+    ///
+    /// Responses add the label `waxseal.effective-spec` to confined and released specs. From feature
+    /// level 15, commands remove that label, and treat a spec that had it as an edit of the effective
+    /// spec. A spec without the label is a complete request.
     #[prost(message, optional, tag = "1")]
     pub annotations: ::core::option::Option<Annotations>,
+    /// In a confined stack, this is the effective spec, which `ConfineStack` derives from `request`.
     #[prost(message, optional, tag = "2")]
     pub task: ::core::option::Option<crate::objects::Shared<crate::objects::TaskSpec>>,
     #[prost(message, optional, tag = "6")]
@@ -2243,11 +2314,16 @@ pub struct ServiceSpec {
     #[prost(message, optional, tag = "8")]
     pub endpoint: ::core::option::Option<EndpointSpec>,
     /// True if the client put `task.networks` next to the task template, which is where clients before
-    /// API 1.44 expect to read them back.
+    /// API 1.44 expect to read them back. The networks are stored in `task` in either case. Requires
+    /// feature level 9.
     #[prost(bool, tag = "200")]
     pub networks_beside_task: bool,
     /// Present if the service is confined, or hasn't been deployed since its stack was released.
-    /// Requires feature level 15.
+    /// Requires feature level 15. It isn't sent to nodes or exported to Docker.
+    ///
+    /// If a confined spec has no request, the spec itself is used as the request. The next command
+    /// that changes the service or its stack stores that request, without changing the service's
+    /// versions.
     #[prost(message, optional, boxed, tag = "330")]
     pub request: ::core::option::Option<::prost::alloc::boxed::Box<SpecRequest>>,
     #[prost(oneof = "service_spec::Mode", tags = "3, 4, 10, 11")]
@@ -2276,7 +2352,8 @@ pub struct SpecRequest {
     /// Never has registry credentials.
     #[prost(message, optional, tag = "2")]
     pub task: ::core::option::Option<crate::objects::Shared<crate::objects::TaskSpec>>,
-    /// The settings that an earlier feature level stored, and that confinement may have added.
+    /// The settings that an earlier feature level stored, and that confinement may have added, because
+    /// their values match one of the stack's rules.
     #[prost(string, repeated, tag = "3")]
     pub ambiguous: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
@@ -2309,7 +2386,8 @@ pub struct UpdateStatus {
     pub completed_at: ::core::option::Option<::prost_types::Timestamp>,
     #[prost(string, tag = "4")]
     pub message: ::prost::alloc::string::String,
-    /// True if the update replaces tasks only because secrets or configs have changed.
+    /// True if the update replaces tasks only because secrets or configs have changed. Requires
+    /// feature level 10.
     #[prost(bool, tag = "210")]
     pub versions_only: bool,
 }
@@ -2386,6 +2464,7 @@ pub struct Service {
     pub endpoint: ::core::option::Option<Endpoint>,
     #[prost(message, optional, tag = "5")]
     pub update_status: ::core::option::Option<UpdateStatus>,
+    /// From feature level 15, this spec can refer to a removed secret or config.
     #[prost(message, optional, tag = "6")]
     pub previous_spec: ::core::option::Option<ServiceSpec>,
     #[prost(bool, tag = "7")]
@@ -2399,15 +2478,19 @@ pub struct Service {
     /// Same as `Node.spec_changed`.
     #[prost(uint64, tag = "200")]
     pub spec_changed: u64,
-    /// The value of `spec_changed` before the latest update or rollback that a client requested.
+    /// The value of `spec_changed` before the latest update or rollback that a client requested. It
+    /// shows whether the service was updated after the deploy in `VersionHistory.deployed_in`.
+    /// Requires feature level 15.
     #[prost(uint64, tag = "320")]
     pub previous_spec_changed: u64,
-    /// The results of image lookups for pinned images. The most recently used result is last.
+    /// The 16 most recently used results of image lookups for pinned images, with the most recent
+    /// last. Requires feature level 15.
     #[prost(message, repeated, tag = "321")]
     pub known_checks: ::prost::alloc::vec::Vec<KnownCheck>,
     /// The released stack that this service belonged to. Its deployers may have written any spec whose
     /// version is lower than `former_stack_until`. The stack's identity restrictions still apply to
-    /// tasks from those specs.
+    /// tasks from those specs. An update that removes `ServiceSpec.request` sets this field, and
+    /// stores its own version in the next one.
     #[prost(string, tag = "332")]
     pub former_stack: ::prost::alloc::string::String,
     #[prost(uint64, tag = "333")]
@@ -2463,10 +2546,12 @@ pub struct TaskStatus {
     pub applied_by: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "8")]
     pub applied_at: ::core::option::Option<::prost_types::Timestamp>,
+    /// The node's report about the versions in `Task.contents`. Requires feature level 9.
     #[prost(message, optional, boxed, tag = "190")]
     pub contents: ::core::option::Option<::prost::alloc::boxed::Box<VersionReport>>,
-    /// Set for a completed task, and from feature level 17 for a failed one. An engine reports an
-    /// unhealthy container as complete if its program exits with 0 when it is stopped.
+    /// Set for a completed task from feature level 15, and for a failed or rejected one from level 17.
+    /// An engine reports an unhealthy container as complete if its program exits with 0 when it is
+    /// stopped.
     #[prost(enumeration = "ExitHealth", tag = "320")]
     pub exit_health: i32,
     /// Set while the task must be replaced to get a newer identity certificate: the expiration of the
@@ -2548,10 +2633,13 @@ pub struct NetworkSpec {
     pub annotations: ::core::option::Option<Annotations>,
     #[prost(message, optional, tag = "2")]
     pub driver_config: ::core::option::Option<Driver>,
+    /// From feature level 19, a node-local network can have this field and IPv6 subnets.
     #[prost(bool, tag = "3")]
     pub ipv6_enabled: bool,
     #[prost(bool, tag = "4")]
     pub internal: bool,
+    /// From feature level 15, a subnet with the address `0.0.0.0` requests a free subnet of that size.
+    /// `Network.ipam` holds the allocated subnet.
     #[prost(message, optional, tag = "5")]
     pub ipam: ::core::option::Option<IpamOptions>,
     #[prost(bool, tag = "6")]
@@ -2563,6 +2651,7 @@ pub struct NetworkSpec {
     #[prost(string, tag = "8")]
     pub config_from: ::prost::alloc::string::String,
 }
+/// An overlay or node-local network. Requires feature level 7.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Network {
     #[prost(string, tag = "1")]
@@ -2611,6 +2700,7 @@ pub struct Task {
     pub id: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "2")]
     pub meta: ::core::option::Option<Meta>,
+    /// From feature level 15, a task with an earlier spec can refer to a removed secret or config.
     #[prost(message, optional, tag = "3")]
     pub spec: ::core::option::Option<crate::objects::Shared<crate::objects::TaskSpec>>,
     #[prost(string, tag = "4")]
@@ -2644,25 +2734,29 @@ pub struct Task {
     pub running_since: ::core::option::Option<::prost_types::Timestamp>,
     /// The task's overlay network addresses, allocated when it is assigned to a node and released when
     /// it reaches a final state. `networks` holds them in the form that engines expect, and is only
-    /// filled in when the task is sent.
+    /// filled in when the task is sent. Requires feature level 7.
     #[prost(message, repeated, tag = "170")]
     pub addresses: ::prost::alloc::vec::Vec<NetworkAddress>,
+    /// The secret and config versions that the task should have. Requires feature level 9.
     #[prost(message, optional, boxed, tag = "190")]
     pub contents: ::core::option::Option<::prost::alloc::boxed::Box<TaskVersions>>,
     /// The service's `waxseal.identity` labels when the task was created. Requires feature level 12.
+    /// The labels are already parsed, because nodes never parse them.
     #[prost(message, optional, boxed, tag = "290")]
     pub identity: ::core::option::Option<::prost::alloc::boxed::Box<IdentitySettings>>,
     /// The service's `waxseal.env` labels when the task was created. Maps each variable's name to its
-    /// secret's target. Requires feature level 16.
+    /// secret's target. Requires feature level 16. Only nodes with the plugin `Waxseal/variables` get
+    /// a task that has variables.
     #[prost(btree_map = "string, string", tag = "300")]
     pub variables: ::prost::alloc::collections::BTreeMap<
         ::prost::alloc::string::String,
         ::prost::alloc::string::String,
     >,
-    /// Requires feature level 17.
+    /// Whether a rolling update created the task, and what the task replaced. Requires feature
+    /// level 17.
     #[prost(enumeration = "TaskOrigin", tag = "360")]
     pub origin: i32,
-    /// `Cluster.native_limit`. Only filled in when a native task is sent.
+    /// `Cluster.native_limit`. Only filled in when a native task is sent. Requires feature level 17.
     #[prost(enumeration = "NativePolicy", tag = "370")]
     pub native_limit: i32,
     /// Requires feature level 19. Not sent to nodes.
@@ -2962,6 +3056,8 @@ pub struct PastIssuer {
     #[prost(uint32, tag = "11")]
     pub pace: u32,
 }
+/// The cluster's root CA. From feature level 6, the key can be RSA or P-521, and the certificate can
+/// use P-521.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 #[prost(skip_debug)]
 pub struct RootCa {
@@ -2971,6 +3067,8 @@ pub struct RootCa {
     /// PEM, exactly as generated, because join tokens pin these bytes
     #[prost(bytes = "vec", tag = "2")]
     pub ca_cert: ::prost::alloc::vec::Vec<u8>,
+    /// The digest of the trusted roots, which the join tokens also contain. From feature level 17,
+    /// that bundle starts with the current root, followed by any announced roots.
     #[prost(string, tag = "3")]
     pub ca_cert_hash: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "4")]
@@ -3002,7 +3100,8 @@ pub struct NetworkKeys {
     pub ipsec: ::prost::alloc::vec::Vec<NetworkKey>,
     #[prost(message, optional, tag = "3")]
     pub rotated_at: ::core::option::Option<::prost_types::Timestamp>,
-    /// Lamport time of the newest gossip key that an operator retired, or 0.
+    /// Lamport time of the newest gossip key that an operator retired, or 0. The leader keeps rotating
+    /// the keys until every key is newer than that time. Requires feature level 10.
     #[prost(uint64, tag = "240")]
     pub retired_through: u64,
 }
@@ -3076,7 +3175,7 @@ pub struct Cluster {
     /// At most 16 issuers that signed certificates, plus 64 from aborted rotations.
     #[prost(message, repeated, tag = "150")]
     pub past_issuers: ::prost::alloc::vec::Vec<PastIssuer>,
-    /// Absent until all managers support overlay networks.
+    /// The engines' keys. Absent below feature level 7.
     #[prost(message, optional, tag = "170")]
     pub network_keys: ::core::option::Option<NetworkKeys>,
     /// The MTU of the network between nodes, for overlay networks that don't specify one. 0 uses the
@@ -3087,36 +3186,40 @@ pub struct Cluster {
     /// default applies. If zero, rejoining always requires an operator's approval.
     #[prost(message, optional, tag = "140")]
     pub return_window: ::core::option::Option<::prost_types::Duration>,
-    /// The most recent split of the unlock key into shares.
+    /// The most recent split of the unlock key into shares. Requires feature level 9.
     #[prost(message, optional, tag = "190")]
     pub unlock_shares: ::core::option::Option<UnlockShares>,
     /// The conditions under which managers unlock a restarted manager. If absent, they never do.
+    /// Requires feature level 9.
     #[prost(message, optional, tag = "191")]
     pub peer_unlock: ::core::option::Option<PeerUnlockPolicy>,
-    /// The backup that the cluster was most recently restored from.
+    /// The backup that the cluster was most recently restored from. Requires feature level 9.
     #[prost(message, optional, tag = "195")]
     pub restoration: ::core::option::Option<Restoration>,
-    /// When a client last reported that it had stored a complete backup.
+    /// When a client last reported that it had stored a complete backup. Requires feature level 10.
     #[prost(message, optional, tag = "220")]
     pub last_backup_at: ::core::option::Option<::prost_types::Timestamp>,
-    /// When the cluster last continued from a state that may lack later changes: a restored backup,
-    /// or the log of one of several managers after `--force-new-cluster`.
+    /// When the cluster last continued from a state that may lack later changes: a restored backup, or
+    /// the log of one of several managers after `--force-new-cluster`. Requires feature level 10,
+    /// except that a restore sets it at any level.
     #[prost(message, optional, tag = "210")]
     pub history_gap: ::core::option::Option<::prost_types::Timestamp>,
     /// Same as `Node.spec_changed`.
     #[prost(uint64, tag = "200")]
     pub spec_changed: u64,
-    /// The state version at which the cluster started recording `spec_changed`.
+    /// The state version at which the cluster started recording `spec_changed`. Requires feature
+    /// level 9.
     #[prost(uint64, tag = "201")]
     pub specs_recorded: u64,
-    /// Set if the swarm was taken over from Docker, until an operator closes the way back.
+    /// Set if the swarm was taken over from Docker, until an operator closes the way back. Requires
+    /// feature level 10.
     #[prost(message, optional, tag = "250")]
     pub takeover: ::core::option::Option<Takeover>,
     /// Absent below feature level 14.
     #[prost(message, optional, tag = "310")]
     pub trust_history: ::core::option::Option<TrustHistory>,
-    /// True if new versions of secrets and configs get a safe rollout by default. Ignored from feature
-    /// level 19.
+    /// True if new versions of secrets and configs get a safe rollout by default. Requires feature
+    /// level 15, and is ignored from level 19.
     #[prost(bool, tag = "320")]
     pub safe_rollouts: bool,
     /// True if an operator has turned off safe rollouts. Requires feature level 19.
@@ -3130,23 +3233,29 @@ pub struct Cluster {
     /// and the next one at any feature level. Otherwise, they require level 19.
     #[prost(message, repeated, tag = "441")]
     pub backups: ::prost::alloc::vec::Vec<StoredBackup>,
-    /// The state version at which an unlock key was last replaced or discarded.
+    /// The state version at which an unlock key was last replaced or discarded. A backup without
+    /// recipients is treated as unusable if its state is older.
     #[prost(uint64, tag = "442")]
     pub unlock_key_replaced_in: u64,
     /// The last recovery that kept the credentials. A restore replaces them instead.
     #[prost(message, optional, tag = "340")]
     pub recovery: ::core::option::Option<Recovery>,
-    /// The latest leaderships that served nodes, oldest first.
+    /// The last 256 leaderships that served nodes, oldest first. Assignments carry the current ID and
+    /// state version, and a node returns them in `SessionRequest.seen`.
     #[prost(message, repeated, tag = "350")]
     pub leaderships: ::prost::alloc::vec::Vec<Leadership>,
-    /// At most one entry per node. Requires feature level 19.
+    /// At most one entry per node. Requires feature level 19. Removing a node adds its unsaved values
+    /// with `is_gone` set. A `VersionChange` or `ApproveRestored` removes the entries for saved
+    /// values. A rollback that sets `decided_at` removes the entries for values that running tasks
+    /// have.
     #[prost(message, repeated, tag = "470")]
     pub kept_values: ::prost::alloc::vec::Vec<KeptValues>,
     /// Absent below feature level 17.
     #[prost(message, optional, tag = "360")]
     pub key_ledger: ::core::option::Option<KeyLedger>,
     /// True until a client receives the current unlock key, or acknowledges that autolock was turned
-    /// off. False below feature level 17.
+    /// off. False below feature level 17. A new unlock key epoch sets this field, and so does reaching
+    /// level 17 after autolock was turned off. `AcknowledgeKeyChange` and `NoteUnlockShares` clear it.
     #[prost(bool, tag = "370")]
     pub key_change_unacknowledged: bool,
     /// Applies to every node whose own policy isn't stricter. Requires feature level 17.
@@ -3236,15 +3345,16 @@ pub mod recovery {
         }
     }
 }
-/// Lets a node that was offline verify what the cluster trusts now.
+/// Lets a node that was offline verify what the cluster trusts now. `ca/src/node/history.rs` defines
+/// the signed messages.
 #[derive(Clone, PartialEq, ::prost::Message)]
 #[prost(skip_debug)]
 pub struct TrustHistory {
     /// Increases with every new link, and with every change to the root or the accepted issuers.
     #[prost(uint64, tag = "1")]
     pub number: u64,
-    /// Oldest first. Below feature level 17, a compromise empties the list, and the leader then adds
-    /// an unsigned first link.
+    /// Oldest first. Below feature level 17, the end of a rotation that replaces a compromised CA
+    /// empties the list, and the leader then adds an unsigned first link.
     #[prost(message, repeated, tag = "2")]
     pub links: ::prost::alloc::vec::Vec<TrustLink>,
     /// PEM, PKCS#8: the private key of the last link
@@ -3255,16 +3365,19 @@ pub struct TrustHistory {
     pub holders: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// The remaining fields require feature level 17.
     ///
-    /// The number of the latest link that withdrew trust.
+    /// The number of the latest link that withdrew trust. When the cluster reaches level 17, the
+    /// latest link becomes the floor.
     #[prost(uint64, tag = "5")]
     pub floor: u64,
-    /// True if the next link becomes the floor.
+    /// True if the next link becomes the floor. A command that changes the CA or withdraws trust from
+    /// a manager sets this field and increases `number`.
     #[prost(bool, tag = "6")]
     pub is_floor_due: bool,
     /// True once a manager has lost trust. Certificates without a record then need approval.
     #[prost(bool, tag = "7")]
     pub has_former_manager: bool,
-    /// True if the last link lets nodes connect to Docker's managers.
+    /// True if the last link lets nodes connect to Docker's managers. The next link sets this field
+    /// once all managers have confirmed the way back. `GiveBack` can freeze the state only after that.
     #[prost(bool, tag = "8")]
     pub is_released: bool,
 }
@@ -3358,7 +3471,8 @@ pub struct Takeover {
     #[prost(message, repeated, tag = "3")]
     pub returning: ::prost::alloc::vec::Vec<ReturningManager>,
     /// The node whose Docker Engine becomes the first stock manager again. While this is set, the
-    /// state accepts no changes.
+    /// state accepts only `GiveBack`, the command that forces a new cluster, and commands whose
+    /// effects Docker doesn't get, such as audit records.
     #[prost(string, tag = "4")]
     pub first_to_return: ::prost::alloc::string::String,
 }
@@ -3405,7 +3519,8 @@ pub struct Ban {
     pub expires_at: ::core::option::Option<::prost_types::Timestamp>,
 }
 /// What a Waxseal node reports about its own health with each heartbeat. The leader keeps the latest
-/// report in memory, and never stores it.
+/// report in memory, and never stores it. For each session, it keeps up to 16 problems of up to 600
+/// characters each, and up to 32 container problems.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct NodeReport {
     /// Set by the leader.
@@ -3515,7 +3630,8 @@ pub struct NodeProblem {
     /// Such as `notice`. Empty if the code's usual severity applies.
     #[prost(string, tag = "3")]
     pub severity: ::prost::alloc::string::String,
-    /// The cause with its details, as JSON. If it's missing or unknown, the code's usual fix applies.
+    /// The JSON form of `Cause` in `cluster/src/problem/cause.rs`. If it's missing or unknown, the
+    /// code's usual fix applies.
     #[prost(string, tag = "510")]
     pub cause: ::prost::alloc::string::String,
 }
@@ -3710,7 +3826,8 @@ pub enum CertificateOrigin {
     Join = 2,
     /// The node renewed on its own initiative.
     Renewal = 3,
-    /// The node renewed at an operator's request or because of a role change.
+    /// The node renewed at an operator's request or because of a role change. From feature level 11, a
+    /// renewal that a TLS client requests has this origin instead of `ROTATION`.
     Operator = 4,
     /// The node renewed because of a root rotation.
     Rotation = 5,
@@ -3851,6 +3968,7 @@ pub enum ExitHealth {
     /// Also used if the engine couldn't start the container.
     Stopped = 4,
     /// The task didn't start, because a secret isn't a valid variable or a template can't be expanded.
+    /// Requires feature level 17.
     BadData = 5,
 }
 impl ExitHealth {
@@ -4035,6 +4153,7 @@ pub struct User {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct UserCertificate {
+    /// 20 bytes, big-endian, including leading zeros.
     #[prost(bytes = "vec", tag = "1")]
     pub serial: ::prost::alloc::vec::Vec<u8>,
     #[prost(message, optional, tag = "2")]
@@ -4047,7 +4166,8 @@ pub struct UserCertificate {
     #[prost(string, tag = "5")]
     pub host: ::prost::alloc::string::String,
 }
-/// The CA for user certificates and for the managers' API certificates.
+/// The CA for user certificates and for the managers' API certificates. A restore removes it, along
+/// with the records of all user certificates.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 #[prost(skip_debug)]
 pub struct AccessAuthority {
@@ -4096,7 +4216,8 @@ pub struct RemoveUser {
     #[prost(string, tag = "1")]
     pub user_id: ::prost::alloc::string::String,
 }
-/// Records a certificate before it is signed.
+/// Records a certificate before it is signed. It also removes the user's records that expired more
+/// than 30 days ago, and recomputes `AccessAuthority.hosts` from all records.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct IssueUserCertificate {
     #[prost(string, tag = "1")]
@@ -4157,7 +4278,8 @@ impl Role {
 /// The originator of a command.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Actor {
-    /// Set if the command comes from the API. Ignored below feature level 11.
+    /// Set if the command comes from the API. Ignored below feature level 11. The command is rejected
+    /// while it's applied if the client's credential or role doesn't allow it.
     #[prost(message, optional, boxed, tag = "260")]
     pub client: ::core::option::Option<::prost::alloc::boxed::Box<ApiClient>>,
     #[prost(oneof = "actor::Who", tags = "1, 2, 3")]
@@ -4225,7 +4347,8 @@ pub struct SocketCredential {
     #[prost(string, repeated, tag = "3")]
     pub stacks: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
-/// Records requests that don't change the replicated state.
+/// Records requests that don't change the replicated state. Each note adds one record. The command
+/// is accepted while a swarm is being given back to Docker.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct NoteAccess {
     #[prost(message, repeated, tag = "1")]
@@ -4254,6 +4377,9 @@ pub struct AccessNote {
 }
 /// Starts the audit log, or gives it a new origin after a restore or a forced new cluster. Rejected
 /// as stale if the log's origin already belongs to the cluster's incarnation.
+///
+/// The command is also accepted after a manager starts from a copied data directory, and while a
+/// swarm is being given back to Docker. A later `StartAudit` continues the same Merkle tree.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 #[prost(skip_debug)]
 pub struct StartAudit {
@@ -4272,7 +4398,8 @@ pub struct StartAudit {
     #[prost(uint32, tag = "5")]
     pub max_segments: u32,
 }
-/// The audit log without its records.
+/// The audit log without its records. From feature level 15, a record can have the lists `before`
+/// and `after`, which `cluster/src/audit/details.rs` defines.
 #[derive(Clone, PartialEq, ::prost::Message)]
 #[prost(skip_debug)]
 pub struct AuditLog {
@@ -4292,14 +4419,16 @@ pub struct AuditLog {
     pub segments: ::prost::alloc::vec::Vec<u64>,
     #[prost(uint64, tag = "6")]
     pub last_segment_bytes: u64,
-    /// By the name of a confined stack. Empty below feature level 15.
+    /// By the name of a confined stack. Empty below feature level 15. It limits the stack's delivery
+    /// records, and the records about its services, secrets, and configs when the actor isn't an API
+    /// client.
     #[prost(btree_map = "string, message", tag = "340")]
     pub deliveries: ::prost::alloc::collections::BTreeMap<
         ::prost::alloc::string::String,
         DeliveryUsage,
     >,
     /// Replaced keys for segment files, each indexed by the sequence number after its last record.
-    /// Requires feature level 17.
+    /// Requires feature level 17. Each file uses the key that was current at its first record.
     #[prost(btree_map = "uint64, bytes", tag = "360")]
     pub earlier_sealing_keys: ::prost::alloc::collections::BTreeMap<
         u64,
@@ -4313,7 +4442,8 @@ pub struct AuditLog {
     #[prost(message, optional, tag = "451")]
     pub recent_deliveries: ::core::option::Option<RecentDeliveries>,
 }
-/// The deliveries that have a recent record, and that aren't recorded again.
+/// The deliveries that have a recent record, and that aren't recorded again. The table is cleared
+/// after 24 hours or 50,000 entries.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct RecentDeliveries {
     /// When the first of them was recorded, in seconds since the Unix epoch.
@@ -4443,7 +4573,8 @@ pub struct IdentityRenewal {
     #[prost(uint64, tag = "2")]
     pub generation: u64,
 }
-/// Records in the audit log what the leader has issued since its last note.
+/// Records in the audit log what the leader has issued since its last note. It changes nothing else,
+/// because certificates and tokens are never stored.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct NoteIdentities {
     #[prost(message, repeated, tag = "1")]
@@ -4732,6 +4863,7 @@ pub struct RetainedValue {
     /// version.
     #[prost(message, optional, tag = "5")]
     pub history: ::core::option::Option<VersionHistory>,
+    /// The data of the other versions, with the same numbers as in `EarlierVersion`.
     #[prost(btree_map = "uint64, bytes", tag = "6")]
     pub earlier: ::prost::alloc::collections::BTreeMap<
         u64,
@@ -4747,7 +4879,8 @@ pub struct RetainedValue {
     pub certificate: ::core::option::Option<AcmeCertificate>,
     /// The state version of the removal if this is an overridden value, and otherwise 0. `earlier`
     /// then also has the digest of the supplied data, if there is one. This field and the following
-    /// ones require feature level 19.
+    /// ones require feature level 19. Together with the lowercase name, this field identifies an
+    /// entry.
     #[prost(uint64, tag = "10")]
     pub removed_in: u64,
     #[prost(bool, tag = "11")]
@@ -5101,7 +5234,8 @@ pub struct Confinement {
 pub struct StackGrant {
     #[prost(enumeration = "stack_grant::Kind", tag = "1")]
     pub kind: i32,
-    /// The flag's value in canonical form, such as `8080/tcp`.
+    /// The flag's value in canonical form, such as `8080/tcp`, `/srv/shop:ro`, `NET_ADMIN`,
+    /// `docker.io/library/nginx`, or `512m`. Networks are granted by their exact name.
     #[prost(string, tag = "2")]
     pub value: ::prost::alloc::string::String,
 }
@@ -5211,7 +5345,11 @@ pub mod stack_grant {
         }
     }
 }
-/// Confines a stack, or replaces its grants.
+/// Confines a stack, or replaces all of its grants. It also discards previous specs that break the
+/// new rules, and stores overrides in current specs with a new `spec_version`.
+///
+/// The rules and their defaults are part of how commands are applied, so changing one requires a new
+/// feature level.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ConfineStack {
     #[prost(message, optional, tag = "1")]
@@ -5220,7 +5358,12 @@ pub struct ConfineStack {
     #[prost(uint64, tag = "2")]
     pub expected_version: u64,
 }
-/// Ends a stack's confinement.
+/// Ends a stack's confinement. Each of the stack's secrets and configs that has no policy gets a
+/// policy that names the stack.
+///
+/// From feature level 15, the command keeps each `ServiceSpec.request`. It sets
+/// `SecretOrigin.released_stack` on the stack's secrets that have a driver, and `needs_grant` on
+/// those without a grant. It also removes other stacks' grants for the stack's unshared networks.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReleaseStack {
     #[prost(string, tag = "1")]
@@ -5240,10 +5383,15 @@ pub struct SetUsePolicy {
     #[prost(uint64, tag = "4")]
     pub expected_version: u64,
 }
+/// A change to the state. An encoded command has at most 1,572,864 bytes.
+///
+/// A binary stops with an error at an unknown operation, but silently drops unknown fields inside a
+/// known message. If a new field must not be dropped, increase the format version.
 #[derive(Clone, PartialEq, ::prost::Message)]
 #[prost(skip_debug)]
 pub struct Command {
-    /// Format version of this message. A binary stops when it finds a newer version.
+    /// Format version of this message. 0 is invalid. A binary stops when it finds a newer version, and
+    /// reports both that version and the latest version that it supports.
     #[prost(uint32, tag = "1")]
     pub format: u32,
     #[prost(message, optional, tag = "2")]
@@ -5251,8 +5399,12 @@ pub struct Command {
     /// The leader's clock when it proposed the command.
     #[prost(message, optional, tag = "3")]
     pub time: ::core::option::Option<::prost_types::Timestamp>,
-    /// Random bytes for the next manager join token, if the operation may replace that token. Ignored
-    /// below feature level 19.
+    /// 16 random bytes for the next manager join token, if the operation may replace that token.
+    /// Ignored below feature level 19.
+    ///
+    /// `RemoveNode` and `RevokeCertificates` replace the token if the node is or was a manager, except
+    /// after a failed join. These commands, and those that take away a user's access, also revoke
+    /// limited manager tokens. `cluster/src/trust/removal.rs` has the rules.
     #[prost(bytes = "vec", tag = "450")]
     pub manager_token_secret: ::prost::alloc::vec::Vec<u8>,
     #[prost(
@@ -5424,6 +5576,7 @@ pub mod command {
         RecordImageChecks(super::RecordImageChecks),
         #[prost(message, tag = "340")]
         SetRecovery(super::SetRecovery),
+        /// Adds an entry to `Cluster.leaderships`.
         #[prost(message, tag = "350")]
         RecordLeadership(super::Leadership),
         #[prost(message, tag = "351")]
@@ -5432,7 +5585,8 @@ pub mod command {
         RetireKeys(super::RetireKeys),
         #[prost(message, tag = "361")]
         DismissExposure(super::DismissExposure),
-        /// Gives the audit log a new origin and new keys, and keeps its records.
+        /// Gives the audit log a new origin and new keys, and keeps its records. A rotation begins a new
+        /// segment file. Requires feature level 17.
         #[prost(message, tag = "362")]
         RotateAuditKeys(super::StartAudit),
         #[prost(message, tag = "370")]
@@ -5459,7 +5613,8 @@ pub struct SetNativeLimit {
     #[prost(enumeration = "NativePolicy", tag = "1")]
     pub limit: i32,
 }
-/// Requires feature level 15.
+/// Sets `Cluster.safe_rollouts`, or from feature level 19, `Cluster.immediate_rollouts`. Requires
+/// feature level 15.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SetSecretRollout {
     #[prost(bool, tag = "1")]
@@ -5479,7 +5634,8 @@ pub struct EndTrials {
     pub service_ids: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// Records that tasks didn't read a version in time, so that they are replaced. Requires feature
-/// level 19.
+/// level 19. It sets `AwaitedRead.is_overdue`, and adds the tasks' service to
+/// `VersionRecord.unread_by`.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct MarkUnread {
     #[prost(string, tag = "1")]
@@ -5503,6 +5659,10 @@ pub struct RecordImageChecks {
 }
 /// Updates `Node.unsaved_values` on nodes that have the field set. An empty list clears the field,
 /// unless it is partial. Requires feature level 15.
+///
+/// The list has the values that the managers lack, with their digests. While a generated value is
+/// listed, a manual update of a secret with that name sets `VersionRecord.was_generated`. While the
+/// node waits, a value that it stops reporting stays in the list with `is_gone` set.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct SetUnsavedValues {
     #[prost(string, repeated, tag = "1")]
@@ -5511,15 +5671,16 @@ pub struct SetUnsavedValues {
     pub values: ::prost::alloc::vec::Vec<HeldValue>,
     #[prost(bool, tag = "3")]
     pub is_partial: bool,
-    /// Values to add to `Cluster.kept_values`, or to update there. Requires feature level 19.
+    /// The lost values of a node that rejoins, to add to `Cluster.kept_values` or to update there.
+    /// Requires feature level 19.
     #[prost(message, repeated, tag = "470")]
     pub kept: ::prost::alloc::vec::Vec<HeldValue>,
     /// Removes the nodes from `Cluster.kept_values`. Requires feature level 19.
     #[prost(bool, tag = "471")]
     pub discards_kept: bool,
 }
-/// Sets `Node.unsaved_values` on a node that has seen a state that the managers have lost. Requires
-/// feature level 17.
+/// Sets `Node.unsaved_values` and `Node.checked_position` on a node that has seen a state that the
+/// managers have lost. Requires feature level 17.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RequireValueCheck {
     #[prost(string, tag = "1")]
@@ -5551,6 +5712,10 @@ pub struct Bootstrap {
 }
 /// Replaces the entire object except for its ID and meta. An `expected_version` of 0 accepts any
 /// version. The unlock key epoch, feature level, and incarnation can only increase.
+///
+/// The command keeps the stored `native_limit` and `trust_history`. It increases the history's
+/// number if the root or the issuer rules change. From feature level 10, a new unlock key epoch
+/// clears every `MachineRecord.secret`.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct UpdateCluster {
     #[prost(message, optional, tag = "1")]
@@ -5558,7 +5723,7 @@ pub struct UpdateCluster {
     #[prost(uint64, tag = "2")]
     pub expected_version: u64,
 }
-/// One step of giving the swarm back to Docker.
+/// One step of giving the swarm back to Docker. Requires feature level 10.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GiveBack {
     #[prost(enumeration = "give_back::Step", tag = "1")]
@@ -5618,7 +5783,7 @@ pub mod give_back {
         }
     }
 }
-/// Closes the way back to Docker.
+/// Closes the way back to Docker, and removes `Cluster.takeover`. Requires feature level 10.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct FinishTakeover {}
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -5651,7 +5816,7 @@ pub struct RemoveNode {
     #[prost(message, optional, tag = "3")]
     pub ban_expires_at: ::core::option::Option<::prost_types::Timestamp>,
     /// True if the node's join was canceled or rejected. Removing such a node doesn't mark the
-    /// cluster's keys as exposed.
+    /// cluster's keys as exposed. Requires feature level 17.
     #[prost(bool, tag = "4")]
     pub is_failed_join: bool,
 }
@@ -5726,7 +5891,8 @@ pub struct NodeObservation {
     /// The serial of the certificate that the session uses.
     #[prost(bytes = "vec", tag = "140")]
     pub session_serial: ::prost::alloc::vec::Vec<u8>,
-    /// True if `--force-new-cluster` split the swarm and left this manager in the other one.
+    /// True if `--force-new-cluster` split the swarm and left this manager in the other one. Sets
+    /// `Node.parted_at`. Requires feature level 6.
     #[prost(bool, tag = "150")]
     pub parted: bool,
     /// Lamport time of the newest gossip key that the node received. Unchanged if absent.
@@ -5735,10 +5901,11 @@ pub struct NodeObservation {
     /// Sets `Node.released_at` unless it is 0. Requires feature level 17.
     #[prost(uint64, tag = "350")]
     pub released_at: u64,
-    /// Unchanged if absent, and removed if empty. Requires feature level 18.
+    /// Unchanged if absent, and removed if empty. Requires feature level 18. It doesn't change the
+    /// node's `meta`.
     #[prost(message, optional, tag = "360")]
     pub advertised: ::core::option::Option<AdvertisedAddresses>,
-    /// Unchanged if absent. Requires feature level 19.
+    /// Unchanged if absent. Requires feature level 19. It doesn't change the node's `meta`.
     #[prost(message, optional, tag = "485")]
     pub routes: ::core::option::Option<HostRoutes>,
 }
@@ -5772,11 +5939,19 @@ pub struct RevokeJoinToken {
 /// Releases join token uses reserved for nodes that didn't connect in time.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReturnReservations {}
+/// Creates a secret.
+///
+/// From feature level 19, the secret continues the newest retained history of a stack's object that
+/// has the same name, stack label, and templating. If the data has changed, the HMAC key of its
+/// digest is the new secret's ID. If a generated secret has no stack label, its data is added to the
+/// retained history as a new version.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct CreateSecret {
     #[prost(message, optional, tag = "1")]
     pub secret: ::core::option::Option<Secret>,
 }
+/// From feature level 18, the audit record of this command or of `UpdateConfigObject` has the result
+/// `unchanged` if the labels, version, origin, and `VersionHistory.decided_at` all stay the same.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct UpdateSecret {
     #[prost(string, tag = "1")]
@@ -5785,7 +5960,8 @@ pub struct UpdateSecret {
     pub expected_version: u64,
     #[prost(message, optional, tag = "3")]
     pub spec: ::core::option::Option<SecretSpec>,
-    /// Random key for computing the file's digest. Set only if the data is a file from `docker stack  deploy`.
+    /// Random key for computing the file's digest. Set only if the data is a file from
+    /// `docker stack deploy`. Requires feature level 10.
     #[prost(bytes = "vec", tag = "210")]
     pub digest_key: ::prost::alloc::vec::Vec<u8>,
     /// Set if a deploy changes where the data comes from. `spec` then has the new supplier's data,
@@ -5808,12 +5984,14 @@ pub struct ImportSecrets {
     #[prost(message, optional, tag = "2")]
     pub updated: ::core::option::Option<ChangeVersions>,
 }
-/// From feature level 13 on, this retains the values that only the cluster has.
+/// Removes a secret. From feature level 13, this retains a generated secret's value. From level 19,
+/// it also retains the history of a stack's secret whose value differs from the last supplied data.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RemoveSecret {
     #[prost(string, tag = "1")]
     pub secret_id: ::prost::alloc::string::String,
 }
+/// Creates a config. It continues a stack's retained history in the same way as `CreateSecret`.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct CreateConfig {
     #[prost(message, optional, tag = "1")]
@@ -5831,6 +6009,7 @@ pub struct UpdateConfigObject {
     #[prost(bytes = "vec", tag = "210")]
     pub digest_key: ::prost::alloc::vec::Vec<u8>,
 }
+/// Removes a config. It retains a stack's history in the same way as `RemoveSecret`.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RemoveConfig {
     #[prost(string, tag = "1")]
@@ -5848,7 +6027,8 @@ pub struct UpdateService {
     /// 0 accepts any version (used for progress reports from the update loop).
     #[prost(uint64, tag = "2")]
     pub expected_version: u64,
-    /// Unchanged if absent.
+    /// Unchanged if absent. From feature level 17, an unchanged spec keeps the status of an update or
+    /// rollback that is in progress.
     #[prost(message, optional, tag = "3")]
     pub spec: ::core::option::Option<ServiceSpec>,
     /// Restores the previous spec and ignores `spec`. Without `update_status`, this is a user's
@@ -5915,7 +6095,7 @@ pub struct TaskUpdate {
     #[prost(message, repeated, tag = "6")]
     pub assigned_generic_resources: ::prost::alloc::vec::Vec<GenericResource>,
     /// Replaces the entry for the task's slot in `Service.saved_homes`. An empty value removes it.
-    /// Requires feature level 19.
+    /// Requires feature level 19. The service keeps its version.
     #[prost(message, optional, boxed, tag = "482")]
     pub saved_home: ::core::option::Option<::prost::alloc::boxed::Box<Home>>,
 }
@@ -5938,6 +6118,10 @@ pub struct TaskReport {
 /// Issues a new certificate to a node whose old certificate is invalid because of its dates or its
 /// issuer. The node has proved that it holds the old key. Like RequestCertificate, but atomically
 /// verifies the data that the decision was based on.
+///
+/// From feature level 14, the command also accepts a certificate that was issued after the node's
+/// latest session. After a recovery, it accepts a certificate without a record if an operator has
+/// approved the node. From level 17, that includes a worker that `NoteReturn.adds_node` created.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GrantReturn {
     #[prost(string, tag = "1")]
@@ -5987,7 +6171,7 @@ pub struct SetReturnWindow {
     pub window: ::core::option::Option<::prost_types::Duration>,
 }
 /// Creates the ingress network and the first keys, and gives every node an address in that network.
-/// Sent once per cluster, when all managers support overlay networks.
+/// Sent once per cluster. Like the other network commands, it requires feature level 7.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct StartNetworks {
     #[prost(message, optional, tag = "1")]
@@ -6023,8 +6207,11 @@ pub struct RotateNetworkKeys {
 /// them. Requires feature level 10.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RetireNetworkKeys {}
-/// Attaches a standalone container to a network. From feature level 10 on, it replaces the
-/// container's earlier attachment to that network.
+/// Attaches a standalone container to a network.
+///
+/// From feature level 10, it replaces the container's earlier attachments to that network on the
+/// same node, and keeps their address. It also accepts node-local networks and fixed addresses
+/// outside the IP range, and doesn't advance `Network.last_address` for a fixed or retained address.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct AttachContainer {
     #[prost(string, tag = "1")]
@@ -6055,7 +6242,8 @@ pub struct DetachContainer {
     pub node_id: ::prost::alloc::string::String,
 }
 /// Starts merging a Docker Engine's node into the Waxseal node on the same host, at an operator's
-/// request. The engine's containers keep running.
+/// request. The engine's containers keep running. Like `OfferGate` and `TakeEngine`, it requires
+/// feature level 8.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct MoveEngine {
     /// the engine's node
@@ -6075,6 +6263,12 @@ pub struct OfferGate {
 }
 /// Completes an engine's move behind the gate. Its tasks and addresses are transferred to the host's
 /// node, and its own record is deleted.
+///
+/// From feature level 15, the command also copies the availability, name, engine labels, and generic
+/// resources of the engine's node. If both nodes have a node label with the same key, the value from
+/// the engine's node is used. The name of a global task (slot 0) includes its node ID, which the
+/// merge changes. The task therefore stores its old name in `annotations`, so that the engine can
+/// still find its container.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct TakeEngine {
     #[prost(string, tag = "1")]
@@ -6082,12 +6276,13 @@ pub struct TakeEngine {
     #[prost(string, tag = "2")]
     pub host_node_id: ::prost::alloc::string::String,
 }
-/// Changes the data of several secrets and configs atomically.
+/// Changes the data of several secrets and configs atomically. Requires feature level 9.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ChangeVersions {
     #[prost(message, repeated, tag = "1")]
     pub changes: ::prost::alloc::vec::Vec<VersionChange>,
     /// Random key for the digest that replaces a stack's original file if that version is pruned.
+    /// Requires feature level 10.
     #[prost(bytes = "vec", tag = "210")]
     pub digest_key: ::prost::alloc::vec::Vec<u8>,
 }
@@ -6108,7 +6303,7 @@ pub struct VersionChange {
     #[prost(bool, tag = "320")]
     pub safe: bool,
     /// Doesn't overwrite data that tasks received before a recovery, and that the managers lack.
-    /// Requires feature level 16.
+    /// Requires feature level 16. It sets the history's `saved_at` instead of `decided_at`.
     #[prost(bool, tag = "321")]
     pub keep_newer: bool,
     /// What `problem` describes. Ignored below feature level 17.
@@ -6118,7 +6313,8 @@ pub struct VersionChange {
     #[prost(bool, tag = "361")]
     pub replace: bool,
     /// States that the earlier values no longer work, so `data` gets no trial and is never rolled back
-    /// automatically. Requires feature level 19.
+    /// automatically. Requires feature level 19. It sets `VersionHistory.valid_from` to the resulting
+    /// version.
     #[prost(bool, tag = "440")]
     pub immediate: bool,
     #[prost(oneof = "version_change::Change", tags = "4, 5, 6, 8, 210, 211, 300")]
@@ -6176,7 +6372,9 @@ pub struct SuppliedData {
     #[prost(message, optional, boxed, tag = "6")]
     pub certificate: ::core::option::Option<::prost::alloc::boxed::Box<AcmeCertificate>>,
 }
-/// Orders these tasks to switch to the current versions of their secrets and configs.
+/// Orders these tasks to switch to the current versions of their secrets and configs. Requires
+/// feature level 9. From level 16, an assigned task is skipped if the order would change a file that
+/// a variable depends on.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct OrderVersions {
     #[prost(string, repeated, tag = "1")]
@@ -6187,7 +6385,11 @@ pub struct OrderVersions {
     #[prost(bool, tag = "320")]
     pub only_invalid: bool,
 }
-/// The data of a version other than the current one.
+/// The data of a version other than the current one. Requires feature level 9.
+///
+/// The version number 2^64 - 1 holds the digest of the last supplied data instead: its HMAC-SHA-256,
+/// followed by the HMAC key. That data is a stack's file (from level 10) or a source's last value
+/// (from level 13).
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 #[prost(skip_debug)]
 pub struct EarlierVersion {
@@ -6199,6 +6401,7 @@ pub struct EarlierVersion {
     pub data: ::prost::alloc::vec::Vec<u8>,
 }
 /// Records that the unlock key of this epoch was split into shares. The shares aren't stored.
+/// Requires feature level 9.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct NoteUnlockShares {
     #[prost(uint64, tag = "1")]
@@ -6208,13 +6411,15 @@ pub struct NoteUnlockShares {
     #[prost(uint32, tag = "3")]
     pub threshold: u32,
 }
+/// Sets `Cluster.peer_unlock`. Requires feature level 9.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SetPeerUnlock {
     /// If absent, managers no longer unlock each other, and their machine records are deleted.
     #[prost(message, optional, tag = "1")]
     pub policy: ::core::option::Option<PeerUnlockPolicy>,
 }
-/// Replaces the machine record of a running manager.
+/// Replaces the machine record of a running manager. Requires feature level 9. From level 10, it
+/// also sets `MachineRecord.seen_at`.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct EnrolMachine {
     #[prost(string, tag = "1")]
@@ -6227,13 +6432,15 @@ pub struct EnrolMachine {
     #[prost(uint64, tag = "230")]
     pub key_epoch: u64,
 }
-/// An enrolled manager confirms that it is still running.
+/// An enrolled manager confirms that it is still running. Sets `MachineRecord.seen_at`. Requires
+/// feature level 10.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ConfirmMachine {
     #[prost(string, tag = "1")]
     pub node_id: ::prost::alloc::string::String,
 }
-/// A manager confirms that it has switched to the unlock key with this epoch.
+/// A manager confirms that it has switched to the unlock key with this epoch. Sets
+/// `Node.unlock_key_epoch`. Requires feature level 10.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ConfirmUnlockKey {
     #[prost(string, tag = "1")]
@@ -6245,6 +6452,7 @@ pub struct ConfirmUnlockKey {
     pub save_failed: bool,
 }
 /// Records that a locked manager authenticated with its machine key. Subject to the unlock policy.
+/// Requires feature level 9.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct UnlockMachine {
     #[prost(string, tag = "1")]
@@ -6256,6 +6464,7 @@ pub struct UnlockMachine {
     pub addr: ::prost::alloc::string::String,
 }
 /// When the last service or task that referenced a secret or config ended or stopped using it.
+/// Requires feature level 9.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LastUse {
     #[prost(string, tag = "1")]
@@ -6271,7 +6480,8 @@ pub struct LastUse {
     #[prost(string, tag = "5")]
     pub task_id: ::prost::alloc::string::String,
 }
-/// The complete replicated state.
+/// The complete replicated state. This is the only place where a stored secret object includes its
+/// data. Objects are sorted by ID, so equal states produce identical bytes.
 #[derive(Clone, PartialEq, ::prost::Message)]
 #[prost(skip_debug)]
 pub struct StateSnapshot {
@@ -6314,6 +6524,7 @@ pub struct StateSnapshot {
     pub access_authority: ::core::option::Option<AccessAuthority>,
     #[prost(message, repeated, tag = "32")]
     pub users: ::prost::alloc::vec::Vec<User>,
+    /// Sorted by the stack's lowercase name.
     #[prost(message, repeated, tag = "33")]
     pub confinements: ::prost::alloc::vec::Vec<Confinement>,
     #[prost(message, optional, tag = "34")]
@@ -6331,11 +6542,14 @@ pub struct StateSnapshot {
     /// Oldest first.
     #[prost(message, repeated, tag = "40")]
     pub certificate_orders: ::prost::alloc::vec::Vec<CertificateOrder>,
-    /// Oldest first.
+    /// Oldest first. If the records exceed 1 MiB in total, the oldest are dropped. Requires feature
+    /// level 19.
     #[prost(message, repeated, tag = "484")]
     pub former_services: ::prost::alloc::vec::Vec<FormerService>,
 }
-/// Readmits nodes whose records were restored from a backup. Other nodes are skipped.
+/// Readmits nodes whose records were restored from a backup. Other nodes are skipped. Requires
+/// feature level 9. From level 15, it sets `HeldValues.is_approved` if a node's list of unsaved
+/// values is complete and all of them have been saved.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ApproveRestored {
     #[prost(string, repeated, tag = "1")]
@@ -6355,7 +6569,9 @@ pub struct RecordBackup {
     #[prost(bool, tag = "441")]
     pub is_piped: bool,
 }
-/// Starts a complete rotation by marking all current keys as retired. Requires feature level 17.
+/// Starts a complete rotation by marking all current keys as retired. Requires feature level 17. If
+/// they are compromised, the command also moves the trust history's floor, and erases all retained
+/// certificates.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RetireKeys {
     #[prost(bool, tag = "1")]
@@ -6365,6 +6581,11 @@ pub struct RetireKeys {
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DismissExposure {}
 /// Sets `Cluster.recovery`. The cluster object keeps its version. Requires feature level 15.
+///
+/// After a manager starts from a copied data directory, the command also sets the audit log's
+/// incarnation to 2^64 - 1, so that the log needs a new `StartAudit`. From level 16, it sets
+/// `Node.unsaved_values` on each node that supports that level, so that the leader checks the node's
+/// values as it does after a restore.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SetRecovery {
     /// If absent, the last recovery is marked as reviewed.
@@ -6393,11 +6614,12 @@ pub struct BackupHead {
     /// A signed checkpoint of the audit log. Empty below feature level 11.
     #[prost(string, tag = "280")]
     pub audit_checkpoint: ::prost::alloc::string::String,
-    /// True if the backup opens without the unlock key. Releases before 0.6.0 didn't record this.
+    /// True if the backup opens without the unlock key. Releases before 0.6.0 didn't record this. A
+    /// restore uses it for `Cluster.backups`.
     #[prost(bool, tag = "440")]
     pub has_recipients: bool,
 }
-/// The most recently allocated values, so that none is reused too soon.
+/// The most recently allocated values, so that none is reused too soon. Requires feature level 7.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct NetworkCursors {
     #[prost(fixed32, tag = "1")]

@@ -503,6 +503,8 @@ pub mod node_ca_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
+        /// A joining Waxseal node sends up to 64 comma-separated features in the `waxseal-features`
+        /// metadata. Stock engines don't send this metadata.
         pub async fn issue_node_certificate(
             &mut self,
             request: impl tonic::IntoRequest<super::IssueNodeCertificateRequest>,
@@ -572,6 +574,8 @@ pub mod node_ca_server {
     /// Generated trait containing gRPC methods that should be implemented for use with NodeCaServer.
     #[async_trait]
     pub trait NodeCa: std::marker::Send + std::marker::Sync + 'static {
+        /// A joining Waxseal node sends up to 64 comma-separated features in the `waxseal-features`
+        /// metadata. Stock engines don't send this metadata.
         async fn issue_node_certificate(
             &self,
             request: tonic::Request<super::IssueNodeCertificateRequest>,
@@ -809,10 +813,12 @@ pub struct SessionRequest {
     /// True if `held_values` is incomplete.
     #[prost(bool, tag = "321")]
     pub has_unlisted_values: bool,
-    /// The state that assigned those values.
+    /// The state that assigned those values. If the managers' state doesn't descend from it, the
+    /// leader proposes `RequireValueCheck`.
     #[prost(message, optional, tag = "322")]
     pub seen: ::core::option::Option<::waxseal_cluster::objects::StatePosition>,
-    /// Heartbeats report later changes.
+    /// The host's routes. Heartbeats report later changes. After eight changes in quick succession,
+    /// the leader records a session's routes once a minute.
     #[prost(message, optional, tag = "485")]
     pub routes: ::core::option::Option<::waxseal_cluster::objects::HostRoutes>,
 }
@@ -842,14 +848,18 @@ pub struct SessionMessage {
     /// accepted.
     #[prost(bytes = "vec", repeated, tag = "151")]
     pub refused_issuers: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
+    /// True if the two lists are meaningful. If a list contains anything other than digests, the node
+    /// ignores the entire list and keeps its previous rules.
     #[prost(bool, tag = "152")]
     pub issuer_rules: bool,
     /// The number and public key of the trust history, without a signature. Ignored without root_ca.
+    /// It works at any feature level.
     #[prost(message, optional, tag = "153")]
     pub checkpoint: ::core::option::Option<::waxseal_cluster::objects::TrustLink>,
     /// As in TrustSummary. A node adopts a change only from a signed summary, which it then fetches.
     #[prost(message, optional, tag = "154")]
     pub trust_floor: ::core::option::Option<::waxseal_cluster::objects::TrustLink>,
+    /// True if the node should fetch the summary that releases it to Docker's managers.
     #[prost(bool, tag = "155")]
     pub is_released: bool,
     /// The values that the node must keep in memory, because the managers lost them in a recovery.
@@ -967,6 +977,9 @@ pub struct Assignment {
 pub mod assignment {
     #[derive(Clone, PartialEq, ::prost::Oneof)]
     pub enum Item {
+        /// From feature level 16, a task that is sent to Docker Engine 20.10 or later refers to each
+        /// config as `ID.TASK`, so that it starts with the recorded version. The stored task keeps the
+        /// plain ID.
         #[prost(message, tag = "1")]
         Task(::waxseal_cluster::objects::Task),
         #[prost(message, tag = "2")]
@@ -1087,6 +1100,11 @@ pub mod dispatcher_client {
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
+    /// When a Waxseal node opens a session or sends a heartbeat, it sends its clock in the
+    /// `waxseal-time` metadata, in milliseconds since the Unix epoch. Non-numeric values are ignored.
+    ///
+    /// If the managers have no record of a node, they return a `NotFound` status that starts with
+    /// `node not registered`. Agents also recognize the text `this cluster has no record of node`.
     #[derive(Debug, Clone)]
     pub struct DispatcherClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -1310,6 +1328,11 @@ pub mod dispatcher_server {
             tonic::Status,
         >;
     }
+    /// When a Waxseal node opens a session or sends a heartbeat, it sends its clock in the
+    /// `waxseal-time` metadata, in milliseconds since the Unix epoch. Non-numeric values are ignored.
+    ///
+    /// If the managers have no record of a node, they return a `NotFound` status that starts with
+    /// `node not registered`. Agents also recognize the text `this cluster has no record of node`.
     #[derive(Debug)]
     pub struct DispatcherServer<T> {
         inner: Arc<T>,
@@ -1827,6 +1850,8 @@ pub mod log_broker_client {
                 );
             self.inner.server_streaming(req, path, codec).await
         }
+        /// Each message is limited to 256 KiB, with at most 16 MiB in flight per node. If the call ends
+        /// without any message that has `close` set, the node's log output is incomplete.
         pub async fn publish_logs(
             &mut self,
             request: impl tonic::IntoStreamingRequest<
@@ -1883,6 +1908,8 @@ pub mod log_broker_server {
             tonic::Response<Self::ListenSubscriptionsStream>,
             tonic::Status,
         >;
+        /// Each message is limited to 256 KiB, with at most 16 MiB in flight per node. If the call ends
+        /// without any message that has `close` set, the node's log output is incomplete.
         async fn publish_logs(
             &self,
             request: tonic::Request<tonic::Streaming<super::PublishLogsMessage>>,
@@ -2700,6 +2727,8 @@ pub mod raft_client {
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
+    /// A stock manager that hasn't learned of its removal may call a Waxseal manager. It then gets
+    /// Docker's error for a removed member, and stops.
     #[derive(Debug, Clone)]
     pub struct RaftClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -2819,6 +2848,8 @@ pub mod raft_server {
             tonic::Status,
         >;
     }
+    /// A stock manager that hasn't learned of its removal may call a Waxseal manager. It then gets
+    /// Docker's error for a removed member, and stops.
     #[derive(Debug)]
     pub struct RaftServer<T> {
         inner: Arc<T>,

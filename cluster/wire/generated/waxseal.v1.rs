@@ -39,7 +39,9 @@ pub mod hello_client {
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
-    /// Callable without a client certificate. A stock manager returns Unimplemented.
+    /// Callable without a client certificate. A stock manager returns Unimplemented. A node calls it
+    /// before it joins. The connection isn't authenticated, so the response can't grant anything. It can
+    /// only make the join fail early with a clearer error.
     #[derive(Debug, Clone)]
     pub struct HelloClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -148,7 +150,9 @@ pub mod hello_server {
             request: tonic::Request<super::HelloRequest>,
         ) -> std::result::Result<tonic::Response<super::HelloResponse>, tonic::Status>;
     }
-    /// Callable without a client certificate. A stock manager returns Unimplemented.
+    /// Callable without a client certificate. A stock manager returns Unimplemented. A node calls it
+    /// before it joins. The connection isn't authenticated, so the response can't grant anything. It can
+    /// only make the join fail early with a clearer error.
     #[derive(Debug)]
     pub struct HelloServer<T> {
         inner: Arc<T>,
@@ -415,7 +419,8 @@ pub mod identities_client {
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
-    /// Served by the leader to cluster members. A node calls it only while it has tasks with an identity.
+    /// Served by the leader to cluster members. A node calls it only while it has tasks with an
+    /// identity. Requests are limited to 1 MiB.
     #[derive(Debug, Clone)]
     pub struct IdentitiesClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -604,7 +609,8 @@ pub mod identities_server {
             tonic::Status,
         >;
     }
-    /// Served by the leader to cluster members. A node calls it only while it has tasks with an identity.
+    /// Served by the leader to cluster members. A node calls it only while it has tasks with an
+    /// identity. Requests are limited to 1 MiB.
     #[derive(Debug)]
     pub struct IdentitiesServer<T> {
         inner: Arc<T>,
@@ -951,14 +957,14 @@ pub struct Applied {
     pub version: u64,
     #[prost(uint64, tag = "2")]
     pub skipped: u64,
-    /// For `ChangeVersions`: the current version of each object. Absent before feature level 10.
+    /// For `ChangeVersions`: the new current version of each object.
     #[prost(uint64, repeated, tag = "210")]
     pub current_versions: ::prost::alloc::vec::Vec<u64>,
 }
 /// The command was rejected. Clients see the strings as is, or a message built from the object.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Refusal {
-    /// The fix at the end of the string in `why`. Older leaders don't send it.
+    /// The fix at the end of the string in `why`.
     #[prost(string, optional, tag = "11")]
     pub hint: ::core::option::Option<::prost::alloc::string::String>,
     #[prost(oneof = "refusal::Why", tags = "1, 2, 3, 6, 7, 8, 9, 10")]
@@ -991,7 +997,7 @@ pub mod refusal {
         Unimplemented(::prost::alloc::string::String),
         #[prost(string, tag = "9")]
         Exhausted(::prost::alloc::string::String),
-        /// Sent only in clusters at feature level 11 or higher.
+        /// The client's credential or role doesn't allow the command. Requires feature level 11.
         #[prost(string, tag = "10")]
         Denied(::prost::alloc::string::String),
     }
@@ -2111,7 +2117,8 @@ pub struct Envelope {
     #[prost(uint64, tag = "3")]
     pub incarnation: u64,
     /// The TLS exporter value (32 bytes) of the relaying manager's connection to a caller that has no
-    /// certificate, or empty. A rejoining node's proof of identity is bound to this value.
+    /// certificate, or empty. A rejoining node's proof of identity is bound to this value. The leader
+    /// accepts it only from known managers.
     #[prost(bytes = "vec", tag = "4")]
     pub binding: ::prost::alloc::vec::Vec<u8>,
 }
@@ -2130,7 +2137,8 @@ pub struct RaftHeader {
     /// callee's Raft ID; 0 in Join or if unknown
     #[prost(fixed64, tag = "4")]
     pub to: u64,
-    /// random ID of the caller's process; older releases send 0
+    /// A random ID that the caller generates at startup, which distinguishes a cloned manager from the
+    /// original. 0 is ignored.
     #[prost(fixed64, tag = "5")]
     pub process: u64,
 }
@@ -2218,7 +2226,7 @@ pub struct AppendResponse {
     pub matched: ::core::option::Option<RaftLogId>,
     #[prost(message, optional, tag = "3")]
     pub vote: ::core::option::Option<RaftVote>,
-    /// After a conflict, sample IDs from the callee's log, ending with its last entry. Since 0.4.0.
+    /// After a conflict, sample IDs from the callee's log, ending with its last entry.
     #[prost(message, repeated, tag = "4")]
     pub hint: ::prost::alloc::vec::Vec<RaftLogId>,
 }
@@ -2279,7 +2287,7 @@ pub struct VoteRequest {
     /// last entry of the candidate's log
     #[prost(message, optional, tag = "3")]
     pub last: ::core::option::Option<RaftLogId>,
-    /// The leader that has given up its lease and asked the caller to take over. Since 0.4.0.
+    /// The leader that has given up its lease and asked the caller to take over.
     #[prost(message, optional, tag = "4")]
     pub transfer_from: ::core::option::Option<RaftVote>,
 }
@@ -2394,7 +2402,7 @@ pub struct BeatRequest {
     /// all members' problems, according to the leader
     #[prost(message, repeated, tag = "5")]
     pub conditions: ::prost::alloc::vec::Vec<RaftCondition>,
-    /// the last entry that the callee acknowledged; since 0.4.0
+    /// the last entry that the callee acknowledged
     #[prost(message, optional, tag = "6")]
     pub prev: ::core::option::Option<RaftLogId>,
 }
@@ -2411,10 +2419,10 @@ pub struct BeatResponse {
     /// the callee's problems
     #[prost(message, repeated, tag = "4")]
     pub conditions: ::prost::alloc::vec::Vec<RaftCondition>,
-    /// the result of the empty Append; since 0.4.0
+    /// the result of the empty Append
     #[prost(message, optional, tag = "5")]
     pub append: ::core::option::Option<AppendResponse>,
-    /// How long the callee expects a disk sync to take, or 0 if it doesn't know. Since 0.5.0.
+    /// How long the callee expects a disk sync to take, or 0 if it doesn't know.
     #[prost(uint64, tag = "6")]
     pub sync_micros: u64,
 }
@@ -2466,7 +2474,7 @@ pub struct CampaignRequest {
     /// only checks whether the callee could start an election
     #[prost(bool, tag = "3")]
     pub ask: bool,
-    /// The caller's last entry. If this is set, the caller won't lead again in this term. Since 0.4.0.
+    /// The caller's last entry. If this is set, the caller won't lead again in this term.
     #[prost(message, optional, tag = "4")]
     pub last: ::core::option::Option<RaftLogId>,
 }
@@ -2530,7 +2538,8 @@ pub struct ProbeResponse {
     /// the same as in BeatResponse
     #[prost(uint64, tag = "14")]
     pub sync_micros: u64,
-    /// The callee started from a copy of its data directory, or from a shortened log.
+    /// The callee started from a copy of its data directory, or from a shortened log. Managers use
+    /// this to find out whether a quorum started from copies.
     #[prost(bool, tag = "340")]
     pub is_copy: bool,
 }
@@ -2656,7 +2665,9 @@ pub mod raft_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
-        /// AppendEntries from the Raft paper.
+        /// AppendEntries from the Raft paper. A call contains either a single entry or several entries
+        /// that total at most 1 MiB. A follower that accepts `Append` or `Beat` grants the leader a
+        /// one-second lease.
         pub async fn append(
             &mut self,
             request: impl tonic::IntoRequest<super::AppendRequest>,
@@ -2793,7 +2804,7 @@ pub mod raft_client {
             req.extensions_mut().insert(GrpcMethod::new("waxseal.v1.Raft", "Probe"));
             self.inner.unary(req, path, codec).await
         }
-        /// Has the callee try to call each voter. Older releases don't implement this.
+        /// Has the callee try to call each voter.
         pub async fn reach(
             &mut self,
             request: impl tonic::IntoRequest<super::ReachRequest>,
@@ -2812,8 +2823,7 @@ pub mod raft_client {
             req.extensions_mut().insert(GrpcMethod::new("waxseal.v1.Raft", "Reach"));
             self.inner.unary(req, path, codec).await
         }
-        /// Adds the caller to the Raft group as a learner, and returns once it has caught up. Older
-        /// releases don't implement this call.
+        /// Adds the caller to the Raft group as a learner, and returns once it has caught up.
         pub async fn learn(
             &mut self,
             request: impl tonic::IntoRequest<super::JoinRequest>,
@@ -2886,7 +2896,9 @@ pub mod raft_server {
     /// Generated trait containing gRPC methods that should be implemented for use with RaftServer.
     #[async_trait]
     pub trait Raft: std::marker::Send + std::marker::Sync + 'static {
-        /// AppendEntries from the Raft paper.
+        /// AppendEntries from the Raft paper. A call contains either a single entry or several entries
+        /// that total at most 1 MiB. A follower that accepts `Append` or `Beat` grants the leader a
+        /// one-second lease.
         async fn append(
             &self,
             request: tonic::Request<super::AppendRequest>,
@@ -2925,13 +2937,12 @@ pub mod raft_server {
             &self,
             request: tonic::Request<super::ProbeRequest>,
         ) -> std::result::Result<tonic::Response<super::ProbeResponse>, tonic::Status>;
-        /// Has the callee try to call each voter. Older releases don't implement this.
+        /// Has the callee try to call each voter.
         async fn reach(
             &self,
             request: tonic::Request<super::ReachRequest>,
         ) -> std::result::Result<tonic::Response<super::ReachResponse>, tonic::Status>;
-        /// Adds the caller to the Raft group as a learner, and returns once it has caught up. Older
-        /// releases don't implement this call.
+        /// Adds the caller to the Raft group as a learner, and returns once it has caught up.
         async fn learn(
             &self,
             request: tonic::Request<super::JoinRequest>,
@@ -3584,7 +3595,8 @@ pub struct PathRequest {
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PathResponse {
     /// DER certificates that lead from the node's root to the current root, each signed by the root
-    /// before it. Empty if the node already has the current root.
+    /// before it. Empty if the node already has the current root. There are at most 16, of up to 4 KiB
+    /// each. `ca/src/node/root_path.rs` verifies them.
     #[prost(bytes = "vec", repeated, tag = "1")]
     pub steps: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
     /// The current root in PEM, exactly as the node must store it.
@@ -3659,6 +3671,7 @@ pub mod root_path_client {
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
     /// Served by every manager. The response is a chain of signatures, so it needs no trusted channel.
+    /// Requires feature level 3, except for `History`, which works at any level.
     #[derive(Debug, Clone)]
     pub struct RootPathClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -3800,6 +3813,7 @@ pub mod root_path_server {
         ) -> std::result::Result<tonic::Response<super::PathResponse>, tonic::Status>;
     }
     /// Served by every manager. The response is a chain of signatures, so it needs no trusted channel.
+    /// Requires feature level 3, except for `History`, which works at any level.
     #[derive(Debug)]
     pub struct RootPathServer<T> {
         inner: Arc<T>,
@@ -4014,7 +4028,7 @@ pub mod reclaim_client {
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
-    /// Served by the leader, over TLS 1.3 only.
+    /// Served by the leader, over TLS 1.3 only. Requires feature level 3.
     #[derive(Debug, Clone)]
     pub struct ReclaimClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -4166,7 +4180,7 @@ pub mod reclaim_server {
             tonic::Status,
         >;
     }
-    /// Served by the leader, over TLS 1.3 only.
+    /// Served by the leader, over TLS 1.3 only. Requires feature level 3.
     #[derive(Debug)]
     pub struct ReclaimServer<T> {
         inner: Arc<T>,
@@ -4420,7 +4434,7 @@ pub mod engines_client {
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
-    /// Served by every manager to cluster members.
+    /// Served by every manager to cluster members. Requires feature level 8.
     #[derive(Debug, Clone)]
     pub struct EnginesClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -4599,7 +4613,7 @@ pub mod engines_server {
             tonic::Status,
         >;
     }
-    /// Served by every manager to cluster members.
+    /// Served by every manager to cluster members. Requires feature level 8.
     #[derive(Debug)]
     pub struct EnginesServer<T> {
         inner: Arc<T>,
@@ -4902,7 +4916,7 @@ pub mod machines_client {
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
-    /// Served by the leader, over TLS 1.3 only.
+    /// Served by the leader, over TLS 1.3 only. Requires feature level 9.
     #[derive(Debug, Clone)]
     pub struct MachinesClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -4997,7 +5011,9 @@ pub mod machines_client {
                 .insert(GrpcMethod::new("waxseal.v1.Machines", "Unlock"));
             self.inner.unary(req, path, codec).await
         }
-        /// Lists the tasks that are running on the caller's host, and returns those that it must stop.
+        /// Lists the tasks that are running on the caller's host, and returns those that it must stop. A
+        /// locked manager calls this every second, with up to 1,000 task IDs per call. The call has no
+        /// signature, and the leader ignores it while the node has a session.
         pub async fn fence(
             &mut self,
             request: impl tonic::IntoRequest<super::FenceRequest>,
@@ -5042,13 +5058,15 @@ pub mod machines_server {
             tonic::Response<super::UnlockMachineResponse>,
             tonic::Status,
         >;
-        /// Lists the tasks that are running on the caller's host, and returns those that it must stop.
+        /// Lists the tasks that are running on the caller's host, and returns those that it must stop. A
+        /// locked manager calls this every second, with up to 1,000 task IDs per call. The call has no
+        /// signature, and the leader ignores it while the node has a session.
         async fn fence(
             &self,
             request: tonic::Request<super::FenceRequest>,
         ) -> std::result::Result<tonic::Response<super::FenceResponse>, tonic::Status>;
     }
-    /// Served by the leader, over TLS 1.3 only.
+    /// Served by the leader, over TLS 1.3 only. Requires feature level 9.
     #[derive(Debug)]
     pub struct MachinesServer<T> {
         inner: Arc<T>,
