@@ -13,18 +13,12 @@ pub(crate) const ROTATION_LEVEL: u32 = 3;
 /// Minimum level for jobs and for recording when tasks started running.
 pub(crate) const SERVICES_LEVEL: u32 = 4;
 
-/// Minimum level for issuing certificates from an intermediate CA under the trusted root.
-pub(crate) const ISSUERS_LEVEL: u32 = 4;
-
 /// Minimum level for templated secrets and configs. Waxseal nodes at this level expand them, as
 /// well as templates in service fields.
 pub(crate) const TEMPLATES_LEVEL: u32 = 4;
 
 /// Minimum level for reserving generic resources and recording their assignment to tasks.
 pub(crate) const GENERIC_LEVEL: u32 = 5;
-
-/// Minimum level for using every kind of root that Docker Engine accepts.
-pub(crate) const ROOTS_LEVEL: u32 = 6;
 
 /// Minimum level for allocating networks, virtual IPs, and published ports.
 pub(crate) const NETWORKS_LEVEL: u32 = 7;

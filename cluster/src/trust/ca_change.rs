@@ -9,7 +9,6 @@ use waxseal_ca::{
         Change, ChangeRefusal, CrossSignature, CurrentCa, NewRoot, NoCrossSignature, RequestedCa,
         UnsignedRoot, decide_change,
     },
-    judge,
 };
 
 use super::{

@@ -139,7 +139,6 @@ impl Rooted {
         let now = OffsetDateTime::UNIX_EPOCH + time::Duration::days(20_000);
         let root = RootAuthority::generate(now).unwrap();
         let mut cluster = Cluster::clone(bootstrapped().cluster().unwrap());
-        cluster.feature_level = crate::state::replay_levels::ISSUERS_LEVEL;
         cluster.root_ca = Some(RootCa {
             ca_cert: root.cert_pem().into(),
             ..RootCa::default()
