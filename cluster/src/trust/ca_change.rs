@@ -22,9 +22,9 @@ use super::{
     signing_ca::{SigningCa, lists_root, signing_certificate},
 };
 use crate::{
-    RELEASE_0_5_LEVEL, Refusal, is_waxseal_node, node_name,
+    PREVIOUS_RELEASE, Refusal, is_outdated, is_waxseal_node, node_name,
     objects::{Cluster, KeyRotation, Node, NodeState, nodes::is_uncertified},
-    reported_feature_level, timestamp,
+    timestamp,
 };
 
 const SHARED_ROOT: &str = "stock Docker Engines accept a manager certificate from any CA under \
@@ -442,13 +442,13 @@ impl<'a> Context<'a> {
                 request.is_routine && *method == Method::CrossSigned
             }
         };
-        let is_outdated = |level| level < RELEASE_0_5_LEVEL;
-        let nodes = self.names(|node| reported_feature_level(node).is_some_and(is_outdated));
+        let nodes = self.names(is_outdated);
         if is_safe || self.may_strand(&nodes, request) {
             return Ok(());
         }
         Err(Refusal::precondition(format!(
-            "this change could lock out the workers that run a Waxseal version before 0.5.0: {}",
+            "this change could lock out the workers that run a Waxseal version before \
+             {PREVIOUS_RELEASE}: {}",
             nodes.join(", ")
         ))
         .hint("upgrade those workers, remove them, or add --leave-behind to `waxseal ca rotate`"))

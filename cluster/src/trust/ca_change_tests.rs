@@ -17,6 +17,7 @@ use waxseal_ca::{
 };
 
 use super::*;
+use crate::RELEASE_0_5_LEVEL;
 use crate::{
     FEATURE_LEVEL, State, feature_level_plugin, finish_rotation, issuer_rules,
     objects::{
