@@ -1,6 +1,6 @@
 //! Shows relative times, such as "5 minutes ago", with the exact time in a tooltip.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use time::{
     Duration, OffsetDateTime, UtcOffset, format_description::well_known::Rfc3339,
     macros::format_description,
@@ -18,7 +18,7 @@ pub(crate) fn parse(text: &str) -> Option<OffsetDateTime> {
 }
 
 /// Returns a time such as `in 3 days` or `5 minutes ago`, or nothing if it isn't set.
-pub(crate) fn relative(cx: &Context, text: &str) -> Markup {
+pub(crate) fn relative(cx: &Context, text: &str) -> Html {
     html! {
         @if let Some(time) = parse(text) {
             time datetime=(text) title={ (exact(time)) " UTC" } { (distance(time - cx.now)) }
@@ -27,7 +27,7 @@ pub(crate) fn relative(cx: &Context, text: &str) -> Markup {
 }
 
 /// Returns when a certificate expires, with a badge if it has expired.
-pub(crate) fn expiration(cx: &Context, text: &str) -> Markup {
+pub(crate) fn expiration(cx: &Context, text: &str) -> Html {
     html! {
         @match parse(text) {
             Some(time) if time <= cx.now => {

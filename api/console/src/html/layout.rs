@@ -1,6 +1,6 @@
 //! The frame around every page: the navigation, the heading, and the icons.
 
-use maud::{DOCTYPE, Markup, html};
+use maud::{DOCTYPE, Html, html};
 use waxseal_api_types::users::Role;
 
 use super::{clip, icon};
@@ -89,8 +89,8 @@ impl Refresh {
 pub(crate) struct Page {
     pub(crate) title: String,
     /// A line below the title.
-    pub(crate) summary: Markup,
-    pub(crate) body: Markup,
+    pub(crate) summary: Html,
+    pub(crate) body: Html,
     pub(crate) refresh: Refresh,
 }
 
@@ -139,7 +139,7 @@ pub(crate) fn document(cx: &Context, path: &str, page: &Page) -> String {
     markup.into_string()
 }
 
-fn sidebar(cx: &Context, path: &str) -> Markup {
+fn sidebar(cx: &Context, path: &str) -> Html {
     let client = &cx.client;
     html! {
         header.sidebar {
@@ -203,7 +203,7 @@ pub(crate) fn signed_out() -> String {
     plain(html! {}, body)
 }
 
-fn plain(head: Markup, body: Markup) -> String {
+fn plain(head: Html, body: Html) -> String {
     let markup = html! {
         (DOCTYPE)
         html lang="en" {

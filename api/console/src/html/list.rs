@@ -1,8 +1,8 @@
 //! Tables, and the search, tabs, and paging around them.
 
-use maud::{Markup, Render, html};
+use maud::{Html, ToHtml, html};
 
-use super::{empty, icon, number};
+use super::{empty, html_len, icon, number};
 use crate::context::Context;
 
 /// Number of rows on a page.
@@ -12,8 +12,8 @@ pub(crate) const PAGE_ROWS: usize = 50;
 /// becomes a block and each cell shows its heading.
 pub(crate) fn table<const N: usize>(
     headings: [&str; N],
-    rows: impl IntoIterator<Item = (impl Render, [Markup; N])>,
-) -> Markup {
+    rows: impl IntoIterator<Item = (impl ToHtml, [Html; N])>,
+) -> Html {
     html! {
         table {
             thead { tr { @for heading in headings { th scope="col" { (heading) } } } }
@@ -21,7 +21,7 @@ pub(crate) fn table<const N: usize>(
                 @for (id, row) in rows {
                     tr data-id=(id) {
                         @for (heading, cell) in headings.iter().zip(row) {
-                            td data-label=(heading) { @if !cell.0.is_empty() { div { (cell) } } }
+                            td data-label=(heading) { @if html_len(&cell) > 0 { div { (cell) } } }
                         }
                     }
                 }
@@ -31,7 +31,7 @@ pub(crate) fn table<const N: usize>(
 }
 
 /// Returns the items on the requested page, and the links to the other pages.
-pub(crate) fn paged<'a, T>(cx: &Context, items: &'a [T]) -> (&'a [T], Markup) {
+pub(crate) fn paged<'a, T>(cx: &Context, items: &'a [T]) -> (&'a [T], Html) {
     paged_by(cx, "page", PAGE_ROWS, items)
 }
 
@@ -41,7 +41,7 @@ pub(crate) fn paged_by<'a, T>(
     key: &str,
     rows: usize,
     items: &'a [T],
-) -> (&'a [T], Markup) {
+) -> (&'a [T], Html) {
     let pages = items.len().div_ceil(rows).max(1);
     let page = cx.param(key).parse().unwrap_or(1).clamp(1, pages);
     let (start, end) = ((page - 1) * rows, items.len().min(page * rows));
@@ -60,7 +60,7 @@ pub(crate) fn paged_by<'a, T>(
 
 /// Returns tabs that set the `show` parameter, and a search box. Each tab has a value for the
 /// parameter, a title, and a count.
-pub(crate) fn toolbar(cx: &Context, tabs: &[(&str, &str, usize)], prompt: &str) -> Markup {
+pub(crate) fn toolbar(cx: &Context, tabs: &[(&str, &str, usize)], prompt: &str) -> Html {
     let show = cx.param("show");
     html! {
         div.toolbar {
@@ -83,7 +83,7 @@ pub(crate) fn toolbar(cx: &Context, tabs: &[(&str, &str, usize)], prompt: &str) 
 }
 
 /// Explains that the search or the tab excludes everything.
-pub(crate) fn no_match(cx: &Context, things: &str) -> Markup {
+pub(crate) fn no_match(cx: &Context, things: &str) -> Html {
     let all = cx.link_with(&[("q", ""), ("show", ""), ("page", "")]);
     let body = html! { a.button href=(all) { "Show all " (things) } };
     match cx.param("q") {

@@ -8,7 +8,7 @@ pub(crate) mod layout;
 pub(crate) mod list;
 pub(crate) mod timeline;
 
-use maud::{Markup, Render, html};
+use maud::{Html, ToHtml, html};
 use waxseal_client::segment;
 use waxseal_text::{is_safe_to_display, shell_word};
 
@@ -48,17 +48,17 @@ impl Tone {
         }
     }
 
-    pub(crate) fn badge(self, text: &str) -> Markup {
+    pub(crate) fn badge(self, text: &str) -> Html {
         html! { span.badge.(self.name()) { (icon(self.name())) (capitalized(text)) } }
     }
 
     /// Returns a heading with an explanation, which usually ends with a command.
-    pub(crate) fn notice(self, title: impl Render, body: impl Render) -> Markup {
-        self.notice_about(&title.render().0, title, body)
+    pub(crate) fn notice(self, title: impl ToHtml, body: impl ToHtml) -> Html {
+        self.notice_about(&title.to_html().into_string(), title, body)
     }
 
     /// Like [`Tone::notice`], for one of several notices that can have the same title.
-    pub(crate) fn notice_about(self, id: &str, title: impl Render, body: impl Render) -> Markup {
+    pub(crate) fn notice_about(self, id: &str, title: impl ToHtml, body: impl ToHtml) -> Html {
         html! {
             div.notice.(self.name()) data-id=(id) {
                 (icon(self.name()))
@@ -68,37 +68,42 @@ impl Tone {
     }
 }
 
+/// Returns the size in bytes. `Html` can't be borrowed as text.
+pub(crate) fn html_len(html: &Html) -> usize {
+    html.clone().into_string().len()
+}
+
 /// Returns one of the icons that [`layout`] defines.
-pub(crate) fn icon(name: &str) -> Markup {
+pub(crate) fn icon(name: &str) -> Html {
     html! { svg.icon aria-hidden="true" { use href={ "#i-" (name) } {} } }
 }
 
-pub(crate) fn card(title: &str, body: impl Render) -> Markup {
+pub(crate) fn card(title: &str, body: impl ToHtml) -> Html {
     html! { section.card data-id=(title) { h2 { (title) } (body) } }
 }
 
 /// Returns the red banner that shows that something is broken.
-pub(crate) fn banner(title: &str, body: impl Render) -> Markup {
+pub(crate) fn banner(title: &str, body: impl ToHtml) -> Html {
     html! { div.banner { (icon("bad")) div { p.banner-title { (title) } p { (body) } } } }
 }
 
 /// Explains why there is nothing to show.
-pub(crate) fn empty(icon_name: &str, title: &str, body: impl Render) -> Markup {
+pub(crate) fn empty(icon_name: &str, title: &str, body: impl ToHtml) -> Html {
     html! { div.empty { (icon(icon_name)) p.empty-title { (title) } (body) } }
 }
 
 /// Returns a list of names and values. Empty values are left out.
-pub(crate) fn facts(pairs: &[(&str, Markup)]) -> Markup {
+pub(crate) fn facts(pairs: &[(&str, Html)]) -> Html {
     html! {
         dl.facts {
-            @for (name, value) in pairs.iter().filter(|(_, value)| !value.0.is_empty()) {
+            @for (name, value) in pairs.iter().filter(|(_, value)| html_len(value) > 0) {
                 div data-id=(name) { dt { (name) } dd { (value) } }
             }
         }
     }
 }
 
-pub(crate) fn labels(labels: &Labels) -> Markup {
+pub(crate) fn labels(labels: &Labels) -> Html {
     let hidden = labels.len().saturating_sub(MAX_LABELS);
     html! {
         @for (key, value) in labels.iter().take(MAX_LABELS) {
@@ -109,7 +114,7 @@ pub(crate) fn labels(labels: &Labels) -> Markup {
 }
 
 /// Returns a link to an object's page, or only its name if the client can't open that page.
-pub(crate) fn link(cx: &Context, page: &str, id: &str, name: &str) -> Markup {
+pub(crate) fn link(cx: &Context, page: &str, id: &str, name: &str) -> Html {
     let name = clip(if name.is_empty() { id } else { name }, MAX_NAME_CHARS);
     html! {
         @if !id.is_empty() && cx.can_open(page) {
@@ -121,32 +126,32 @@ pub(crate) fn link(cx: &Context, page: &str, id: &str, name: &str) -> Markup {
 }
 
 /// Returns a line of secondary text, or nothing if the text is empty.
-pub(crate) fn note(text: &str) -> Markup {
+pub(crate) fn note(text: &str) -> Html {
     html! { @if !text.is_empty() { span.note { (with_code(&clip(text, MAX_TEXT_CHARS))) } } }
 }
 
-pub(crate) fn text(text: &str) -> Markup {
-    clip(text, MAX_TEXT_CHARS).render()
+pub(crate) fn text(text: &str) -> Html {
+    clip(text, MAX_TEXT_CHARS).to_html()
 }
 
 /// Returns the start of a digest or serial number, which is enough to recognize it.
-pub(crate) fn digest(hex: &str) -> Markup {
+pub(crate) fn digest(hex: &str) -> Html {
     let hex = hex.trim_start_matches("sha256:");
     html! { code.digest title=(hex) { (clip(hex, 12)) } }
 }
 
-pub(crate) fn progress(done: usize, total: usize, label: &str) -> Markup {
+pub(crate) fn progress(done: usize, total: usize, label: &str) -> Html {
     html! { progress value=(done) max=(total.max(1)) aria-label=(label) {} }
 }
 
 /// Returns a `waxseal` command for the console's daemon, with a copy button.
-pub(crate) fn command(cx: &Context, words: &[&str]) -> Markup {
+pub(crate) fn command(cx: &Context, words: &[&str]) -> Html {
     let words: Vec<_> = words.iter().map(shell_word).collect();
     shell(&format!("{} {}", cx.options.command, words.join(" ")))
 }
 
 /// Returns a command line with a copy button. The line must already be quoted.
-pub(crate) fn shell(line: &str) -> Markup {
+pub(crate) fn shell(line: &str) -> Html {
     html! {
         div.command data-id=(line) {
             // A line can wrap between words, but not at the hyphens in a flag.
@@ -183,7 +188,7 @@ pub(crate) fn capitalized(text: &str) -> String {
 }
 
 /// Shows a message from the daemon as a paragraph.
-pub(crate) fn sentence(message: &str) -> Markup {
+pub(crate) fn sentence(message: &str) -> Html {
     let message = capitalized(
         message
             .trim_start_matches("WARNING: ")
@@ -218,7 +223,7 @@ fn mark_commands(message: &str) -> String {
 }
 
 /// Shows the text between backticks as code.
-fn with_code(text: &str) -> Markup {
+fn with_code(text: &str) -> Html {
     html! {
         @for (index, part) in text.split('`').enumerate() {
             @if index % 2 == 0 { (part) } @else { code { (part) } }
@@ -251,12 +256,15 @@ mod tests {
         let options = crate::context::test_options();
         let mut cx = Context::new(&options, "");
         cx.client.role = Role::Discovery;
-        assert_eq!(link(&cx, "secret", "id", "<b>").0, "&lt;b&gt;");
+        assert_eq!(link(&cx, "secret", "id", "<b>").into_string(), "&lt;b&gt;");
         assert_eq!(
-            link(&cx, "node", "a\"&b", "<b>\u{202e}\u{1b}").0,
+            link(&cx, "node", "a\"&b", "<b>\u{202e}\u{1b}").into_string(),
             "<a href=\"node?id=a%22%26b\">&lt;b&gt;\u{fffd}\u{fffd}</a>"
         );
-        assert_eq!(sentence("é `<i>`").0, "<p>é <code>&lt;i&gt;</code>.</p>");
+        assert_eq!(
+            sentence("é `<i>`").into_string(),
+            "<p>é <code>&lt;i&gt;</code>.</p>"
+        );
         assert_eq!(clip("ééé", 2), "éé…");
         assert_eq!(clip("éé", 2), "éé");
     }

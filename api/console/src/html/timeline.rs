@@ -1,6 +1,6 @@
 //! A chart of certificate lifetimes on a shared time axis.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use time::{Duration, OffsetDateTime, macros::format_description};
 
 use super::dates::exact;
@@ -16,9 +16,9 @@ const MAX_TICKS: i64 = 5;
 /// One certificate holder.
 pub(crate) struct Row {
     pub(crate) id: String,
-    pub(crate) name: Markup,
+    pub(crate) name: Html,
     /// The expiration in words, for readers who can't see the chart.
-    pub(crate) summary: Markup,
+    pub(crate) summary: Html,
     /// The start and end of the current certificate's lifetime.
     pub(crate) lifetime: Option<(OffsetDateTime, OffsetDateTime)>,
     /// When the holder's certificates were issued.
@@ -80,7 +80,7 @@ impl Axis {
             .collect()
     }
 
-    fn bar(&self, class: &str, from: OffsetDateTime, to: OffsetDateTime) -> Markup {
+    fn bar(&self, class: &str, from: OffsetDateTime, to: OffsetDateTime) -> Html {
         let width = self.percent(to.unix_timestamp()) - self.percent(from.unix_timestamp());
         html! {
             @if from < to {
@@ -92,7 +92,7 @@ impl Axis {
 
 /// Draws the rows. If `renews` is true, each bar shows when the holder renews automatically, which
 /// is between 50% and 80% of the lifetime.
-pub(crate) fn timeline(rows: &[Row], now: OffsetDateTime, renews: bool) -> Markup {
+pub(crate) fn timeline(rows: &[Row], now: OffsetDateTime, renews: bool) -> Html {
     let axis = Axis::new(rows, now);
     let ticks = axis.ticks(now);
     let track = |row: &Row| {

@@ -4,7 +4,7 @@
 //! A command is never copied out of a finding's text, which can contain text that nodes chose, and
 //! commands for other hosts.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use waxseal_api_types::{
     WarningCode,
     findings::{Finding, Severity, Subject},
@@ -22,7 +22,7 @@ const MAX_ALIKE: usize = 5;
 const MAX_FLAGS: usize = 3;
 
 /// Returns a banner if there are critical findings. `path` is the current page.
-pub(crate) fn alarm(cx: &Context, path: &str) -> Markup {
+pub(crate) fn alarm(cx: &Context, path: &str) -> Html {
     let mut critical = cx
         .problems()
         .filter(|finding| finding.severity == Severity::Critical);
@@ -41,7 +41,7 @@ pub(crate) fn alarm(cx: &Context, path: &str) -> Markup {
 }
 
 /// Returns the number of problems in a section, in the tone of the worst. The overview has all.
-pub(crate) fn tally(cx: &Context, section: &Section) -> Markup {
+pub(crate) fn tally(cx: &Context, section: &Section) -> Html {
     let mut problems = cx.problems().filter(|it| belongs_to(it, section.path));
     let Some(worst) = problems.next() else {
         return html! {};
@@ -97,7 +97,7 @@ pub(super) fn belongs_to(finding: &Finding, path: &str) -> bool {
 
 /// Returns a badge for an object's state. If the object has a problem, the daemon's severity
 /// replaces the state's own tone, so the badge is never green.
-pub(super) fn badge((own, state): (Tone, &str), problem: Option<&Finding>) -> Markup {
+pub(super) fn badge((own, state): (Tone, &str), problem: Option<&Finding>) -> Html {
     match (own, problem) {
         (_, None) => own.badge(state),
         (Tone::Good, Some(_)) => Tone::Quiet.badge(state),
@@ -106,7 +106,7 @@ pub(super) fn badge((own, state): (Tone, &str), problem: Option<&Finding>) -> Ma
 }
 
 /// Returns the titles of an object's findings for a table cell. `explains` adds the explanations.
-pub(super) fn flags(findings: &[&Finding], explains: bool) -> Markup {
+pub(super) fn flags(findings: &[&Finding], explains: bool) -> Html {
     html! {
         @for finding in findings.iter().take(MAX_FLAGS) {
             div data-id=(finding.code.name()) {
@@ -126,7 +126,7 @@ pub(super) fn notices<'a>(
     cx: &Context,
     findings: impl IntoIterator<Item = &'a Finding>,
     names: bool,
-) -> Markup {
+) -> Html {
     let findings: Vec<_> = findings.into_iter().collect();
     html! {
         @for alike in findings.chunk_by(|a, b| (a.code, a.severity) == (b.code, b.severity)) {
@@ -152,7 +152,7 @@ pub(super) fn tone(finding: &Finding) -> Tone {
     }
 }
 
-fn title(cx: &Context, finding: &Finding, names: bool) -> Markup {
+fn title(cx: &Context, finding: &Finding, names: bool) -> Html {
     let Subject { kind, id, name } = &finding.subject;
     html! {
         (text(&finding.title))
@@ -161,7 +161,7 @@ fn title(cx: &Context, finding: &Finding, names: bool) -> Markup {
 }
 
 /// Returns a finding's explanation and its fix.
-pub(super) fn body(cx: &Context, finding: &Finding) -> Markup {
+pub(super) fn body(cx: &Context, finding: &Finding) -> Html {
     let words: Vec<&str> = finding.command.iter().map(String::as_str).collect();
     let is_only_command = finding.fix == format!("run waxseal {}", words.join(" "));
     html! {
@@ -187,7 +187,7 @@ mod tests {
             command: ["config", "ps", "a;b"].map(str::to_owned).to_vec(),
             ..Finding::default()
         };
-        let page = notices(&Context::new(&options, ""), [&finding], true).0;
+        let page = notices(&Context::new(&options, ""), [&finding], true).into_string();
         let page = page.replace("<span>", "").replace("</span>", "");
         let commands = page.split("<code>waxseal -c prod ").skip(1);
         let commands: Vec<_> = commands
@@ -212,10 +212,10 @@ mod tests {
             finding("warning", "node", "m1"),
             finding("notice", "secret", "key"),
         ];
-        let page = notices(&cx, &cx.diagnosis.findings, true).0;
+        let page = notices(&cx, &cx.diagnosis.findings, true).into_string();
         assert_eq!(page.matches("notice-title").count(), 4);
         let [overview, nodes, _, secrets, _, services, _] =
-            SECTIONS.map(|section| tally(&cx, &section).0);
+            SECTIONS.map(|section| tally(&cx, &section).into_string());
         for (shown, tone, label) in [
             (overview, "bad", "3 problems"),
             (nodes, "warn", "1 problem"),
@@ -224,8 +224,12 @@ mod tests {
             assert!(shown.contains(tone) && shown.contains(label), "{shown}");
         }
         assert_eq!(secrets, "");
-        assert!(alarm(&cx, "nodes").0.contains("2 critical problems"));
+        assert!(
+            alarm(&cx, "nodes")
+                .into_string()
+                .contains("2 critical problems")
+        );
         cx.diagnosis.findings.drain(..2);
-        assert_eq!(alarm(&cx, "nodes").0, "");
+        assert_eq!(alarm(&cx, "nodes").into_string(), "");
     }
 }

@@ -1,7 +1,7 @@
 //! The audit log, with the filters that the API supports.
 
 use http::StatusCode;
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde_json::Value;
 use time::{Duration, format_description::well_known::Rfc3339};
 use waxseal_api_types::audit::{AuditPage, AuditRecord, misses_denials};
@@ -97,7 +97,7 @@ async fn search(cx: &Context<'_>) -> Result<Search, Error> {
 }
 
 /// Explains each reason that the results may be incomplete.
-fn warnings(cx: &Context, search: &Search) -> Markup {
+fn warnings(cx: &Context, search: &Search) -> Html {
     let found = &search.found;
     let missing = usize::try_from(found.missing).unwrap_or(usize::MAX);
     let is_filtered = !cx.param("q").is_empty();
@@ -142,7 +142,7 @@ fn warnings(cx: &Context, search: &Search) -> Markup {
     }
 }
 
-fn results(cx: &Context, found: AuditPage) -> Markup {
+fn results(cx: &Context, found: AuditPage) -> Html {
     let older = found
         .before
         .map(|seq| cx.link_with(&[("before", &seq.to_string())]));
@@ -206,7 +206,7 @@ fn query(cx: &Context, removed_nodes: &RemovedNodes) -> String {
     query
 }
 
-fn form(cx: &Context) -> Markup {
+fn form(cx: &Context) -> Html {
     html! {
         form.filters role="search" {
             select name="field" aria-label="Field to search" {
@@ -231,7 +231,7 @@ fn form(cx: &Context) -> Markup {
     }
 }
 
-fn row(cx: &Context, record: AuditRecord) -> [Markup; 4] {
+fn row(cx: &Context, record: AuditRecord) -> [Html; 4] {
     let mut details = record.details;
     // An ID is shown only if there is no name.
     for kind in OBJECTS {

@@ -1,6 +1,6 @@
 //! Certificates: a root rotation in progress, the chains of trust, the timelines, and join tokens.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use waxseal_api_types::{
     DateTime, Warning,
     ca::{NodeProgress, RootStatus, RotationState},
@@ -107,7 +107,7 @@ fn time(time: Option<&DateTime>) -> Option<time::OffsetDateTime> {
 pub(super) async fn node_timeline(
     cx: &Context<'_>,
     nodes: &[NodeCertificate],
-) -> Result<Markup, Error> {
+) -> Result<Html, Error> {
     if nodes.is_empty() {
         return Ok(html! {});
     }
@@ -150,14 +150,14 @@ pub(super) async fn node_timeline(
     ))
 }
 
-fn expires(cx: &Context, end: &str) -> Markup {
+fn expires(cx: &Context, end: &str) -> Html {
     html! {
         @if dates::parse(end).is_some_and(|end| end > cx.now) { "Expires " }
         (dates::expiration(cx, end))
     }
 }
 
-fn user_timeline(cx: &Context, users: &[User]) -> Markup {
+fn user_timeline(cx: &Context, users: &[User]) -> Html {
     let newest = users
         .iter()
         .filter_map(|user| Some((user, newest_certificate(user)?)));
@@ -180,7 +180,7 @@ fn user_timeline(cx: &Context, users: &[User]) -> Markup {
     html! { @if !shown.is_empty() { (card("User certificates", html! { (chart) (pager) })) } }
 }
 
-fn rotation(cx: &Context, root: &RootStatus) -> Markup {
+fn rotation(cx: &Context, root: &RootStatus) -> Html {
     let tone = |node: &NodeProgress| match node.progress {
         RotationState::Queued | RotationState::Asked | RotationState::Renewing => Tone::Busy,
         RotationState::Failed | RotationState::Away => Tone::Bad,
@@ -231,7 +231,7 @@ fn rotation(cx: &Context, root: &RootStatus) -> Markup {
 }
 
 /// Shows what `ca status` and `identity status` report in addition to the findings.
-fn warnings(cx: &Context, root: &RootStatus, identity: &IdentityStatus) -> Markup {
+fn warnings(cx: &Context, root: &RootStatus, identity: &IdentityStatus) -> Html {
     let is_new = |it: &&Warning| cx.findings_where(|found| found.code == it.code).is_empty();
     html! {
         @for warning in &root.warnings {
@@ -254,7 +254,7 @@ fn warnings(cx: &Context, root: &RootStatus, identity: &IdentityStatus) -> Marku
     }
 }
 
-fn authorities(cx: &Context, root: &RootStatus) -> Markup {
+fn authorities(cx: &Context, root: &RootStatus) -> Html {
     let rows = root.certificates.iter().map(|ca| {
         let warning = sentence(ca.warning.as_deref().unwrap_or_default());
         let cells = [
@@ -269,11 +269,11 @@ fn authorities(cx: &Context, root: &RootStatus) -> Markup {
 }
 
 /// Returns one level in a chain of trust.
-fn level(title: &str, detail: Markup) -> Markup {
+fn level(title: &str, detail: Html) -> Html {
     html! { li { strong { (title) } div.note { (detail) } } }
 }
 
-fn node_chain(cx: &Context, root: &RootStatus) -> Markup {
+fn node_chain(cx: &Context, root: &RootStatus) -> Html {
     let end = root.root_expires_at.as_deref().unwrap_or_default();
     html! {
         div {
@@ -311,7 +311,7 @@ fn node_chain(cx: &Context, root: &RootStatus) -> Markup {
     }
 }
 
-fn service_chain(cx: &Context, identity: &IdentityStatus) -> Markup {
+fn service_chain(cx: &Context, identity: &IdentityStatus) -> Html {
     let lifetime = time::Duration::seconds(identity.lifetime_secs.try_into().unwrap_or(0));
     html! {
         div {
@@ -340,7 +340,7 @@ fn service_chain(cx: &Context, identity: &IdentityStatus) -> Markup {
     }
 }
 
-fn user_chain(users: &[User]) -> Markup {
+fn user_chain(users: &[User]) -> Html {
     let holders = users.iter().filter_map(newest_certificate).count();
     html! {
         div {
@@ -355,7 +355,7 @@ fn user_chain(users: &[User]) -> Markup {
     }
 }
 
-fn join_tokens(cx: &Context, mut tokens: Vec<JoinToken>) -> Markup {
+fn join_tokens(cx: &Context, mut tokens: Vec<JoinToken>) -> Html {
     if tokens.is_empty() {
         return empty(
             "secrets",

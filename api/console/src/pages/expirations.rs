@@ -1,7 +1,7 @@
 //! The overview's list of the certificates that expire next, except the short-lived ones of nodes
 //! and tasks.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use time::OffsetDateTime;
 use waxseal_client::Error;
 
@@ -24,7 +24,7 @@ struct Expiration {
     is_unused: bool,
 }
 
-pub(super) async fn list(cx: &Context<'_>) -> Result<Markup, Error> {
+pub(super) async fn list(cx: &Context<'_>) -> Result<Html, Error> {
     let (root, users, secrets, configs) = tokio::try_join!(
         cx.read_as_admin(cx.api.root_status()),
         cx.read_as_admin(cx.api.users()),

@@ -13,7 +13,7 @@ use super::services;
 use crate::{
     context::Context,
     html::{
-        Tone, clip, command, dates, empty,
+        Tone, clip, command, dates, empty, html_len,
         layout::{Page, Refresh},
         sentence, text,
     },
@@ -69,8 +69,8 @@ pub(super) async fn page(cx: &Context<'_>) -> Result<Page, Error> {
             }
         }
     });
-    let fits = |item: &maud::Markup| {
-        size += item.0.len();
+    let fits = |item: &maud::Html| {
+        size += html_len(item);
         size <= MAX_SHOWN_BYTES
     };
     let shown: Vec<_> = newest.take_while(fits).collect();

@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use waxseal_api_types::{
     certificates::NodeCertificate,
     docker::{Availability, NodeRole, NodeState, TaskState},
@@ -147,7 +147,7 @@ pub(super) async fn detail(cx: &Context<'_>) -> Result<Page, Error> {
     })
 }
 
-fn problems(cx: &Context, node: &Node, certificate: Option<&NodeCertificate>) -> Markup {
+fn problems(cx: &Context, node: &Node, certificate: Option<&NodeCertificate>) -> Html {
     let problem = certificate.map_or("", certificates::problem);
     let id = node.id.as_str();
     html! {
@@ -164,12 +164,12 @@ fn problems(cx: &Context, node: &Node, certificate: Option<&NodeCertificate>) ->
     }
 }
 
-fn versions(node: &Node) -> [Markup; 2] {
+fn versions(node: &Node) -> [Html; 2] {
     let (waxseal, engine) = node.versions();
     [waxseal, engine].map(|value| value.map_or_else(|| note("None"), text))
 }
 
-pub(super) fn role(node: &Node) -> Markup {
+pub(super) fn role(node: &Node) -> Html {
     html! {
         @if node.manager_status.as_ref().is_some_and(|status| status.leader) {
             strong { "Leader" }
@@ -179,7 +179,7 @@ pub(super) fn role(node: &Node) -> Markup {
     }
 }
 
-pub(super) fn status(cx: &Context, node: &Node) -> Markup {
+pub(super) fn status(cx: &Context, node: &Node) -> Html {
     let state = match (&node.status.state, &node.spec.availability) {
         (NodeState::Ready, _) if !node.is_up() => (Tone::Bad, "unreachable"),
         (NodeState::Ready, Availability::Drain) => (Tone::Quiet, "drained"),
@@ -191,7 +191,7 @@ pub(super) fn status(cx: &Context, node: &Node) -> Markup {
     badge(state, cx.problem(&node.id))
 }
 
-fn clock(cx: &Context, node: &Node) -> Markup {
+fn clock(cx: &Context, node: &Node) -> Html {
     match &node.clock {
         Some(clock) if let Some(offset) = clock.offset() => {
             let direction = if clock.ahead_millis < 0 {
@@ -207,13 +207,13 @@ fn clock(cx: &Context, node: &Node) -> Markup {
     }
 }
 
-fn certificate(cx: &Context, certificate: &NodeCertificate) -> Markup {
+fn certificate(cx: &Context, certificate: &NodeCertificate) -> Html {
     html! {
         (dates::expiration(cx, &certificate.not_after))
         @if !certificates::problem(certificate).is_empty() { " " (Tone::Bad.badge("can't renew")) }
     }
 }
 
-fn restricted() -> Markup {
+fn restricted() -> Html {
     note("Admins only")
 }

@@ -1,6 +1,6 @@
 //! The overview: the quorum, the locks, the last backup, the next expirations, and all problems.
 
-use maud::{Markup, Render, html};
+use maud::{Html, ToHtml, html};
 use waxseal_api_types::{
     WarningCode,
     docker::Reachability,
@@ -108,7 +108,7 @@ pub(super) async fn page(cx: &Context<'_>) -> Result<Page, Error> {
     })
 }
 
-fn tile(title: &str, value: impl Render, tone: Tone, detail: &str) -> Markup {
+fn tile(title: &str, value: impl ToHtml, tone: Tone, detail: &str) -> Html {
     html! {
         section.tile.(tone.name()) data-id=(title) {
             h2 { (title) }
@@ -118,7 +118,7 @@ fn tile(title: &str, value: impl Render, tone: Tone, detail: &str) -> Markup {
     }
 }
 
-fn verdict(cx: &Context) -> Markup {
+fn verdict(cx: &Context) -> Html {
     let findings = &cx.diagnosis.findings;
     let count = |severity| findings.iter().filter(|it| it.severity == severity).count();
     match (count(Severity::Critical), count(Severity::Warning)) {
@@ -139,7 +139,7 @@ fn verdict(cx: &Context) -> Markup {
     }
 }
 
-fn quorum(cx: &Context, cluster: &Cluster) -> Markup {
+fn quorum(cx: &Context, cluster: &Cluster) -> Html {
     let voters = cluster.managers().count();
     let voters = cluster.group().map_or(voters, |group| group.quorum.voters);
     let statuses = cluster
@@ -166,7 +166,7 @@ fn quorum(cx: &Context, cluster: &Cluster) -> Markup {
     tile("Quorum", value, tone, &detail)
 }
 
-fn workload(cluster: &Cluster) -> Markup {
+fn workload(cluster: &Cluster) -> Html {
     let total = cluster.nodes.len();
     let up = cluster.nodes.iter().filter(|node| node.is_up()).count();
     let value = html! { (number(up)) small { " of " (number(total)) " ready" } };
@@ -181,7 +181,7 @@ fn workload(cluster: &Cluster) -> Markup {
     }
 }
 
-fn protection(cx: &Context, cluster: &Cluster) -> Markup {
+fn protection(cx: &Context, cluster: &Cluster) -> Html {
     let Some(group) = cluster.group() else {
         return html! {};
     };
@@ -213,7 +213,7 @@ fn tone_of(cx: &Context, code: WarningCode) -> Option<Tone> {
     findings.find(|finding| finding.code == code).map(tone)
 }
 
-fn managers(cx: &Context, cluster: &Cluster) -> Markup {
+fn managers(cx: &Context, cluster: &Cluster) -> Html {
     let mut managers: Vec<_> = cluster.managers().collect();
     managers.sort_by_key(|node| node.name());
     let rows = managers.into_iter().map(|node| {
@@ -230,7 +230,7 @@ fn managers(cx: &Context, cluster: &Cluster) -> Markup {
 }
 
 /// Tells whether the managers would come back without an operator.
-fn reboot(cx: &Context, cluster: &Cluster) -> Markup {
+fn reboot(cx: &Context, cluster: &Cluster) -> Html {
     let methods = &cluster.status.unlock_methods;
     let findings = cx.diagnosis.findings.iter();
     let locked = findings.filter(|finding| finding.code == WarningCode::ManagerWouldStayLocked);

@@ -2,7 +2,7 @@
 
 use std::cmp::Reverse;
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use waxseal_api_types::{
     docker::{NodeState, TaskState, UpdateState},
     identity::{IdentityState, TaskIdentity},
@@ -117,7 +117,7 @@ pub(super) fn frame(
     cx: &Context,
     service: &Service,
     path: &str,
-    body: Markup,
+    body: Html,
     refresh: Refresh,
 ) -> Page {
     let tabs = [("service", "Tasks"), ("logs", "Logs")].into_iter();
@@ -192,7 +192,7 @@ async fn references(
     cx: &Context<'_>,
     kind: Kind,
     references: Vec<(&str, &str)>,
-) -> Result<Markup, Error> {
+) -> Result<Html, Error> {
     if references.is_empty() {
         return Ok(html! {});
     }
@@ -226,7 +226,7 @@ fn size(count: u64) -> usize {
     usize::try_from(count).unwrap_or(usize::MAX)
 }
 
-fn replicas(service: &Service) -> Markup {
+fn replicas(service: &Service) -> Html {
     let status = counts(service);
     html! {
         (number(size(status.running_tasks))) " of " (number(size(desired_tasks(service))))
@@ -240,7 +240,7 @@ fn replicas(service: &Service) -> Markup {
     }
 }
 
-fn status(cx: &Context, service: &Service) -> Markup {
+fn status(cx: &Context, service: &Service) -> Html {
     match (state(service), cx.problem(&service.id)) {
         // A global job has these counts even if some of its tasks failed.
         ((Tone::Good, _), problem @ Some(_)) if desired_tasks(service) == 0 => {
@@ -279,7 +279,7 @@ pub(super) fn task_table(
     tasks: &mut [Task],
     services: &[Service],
     nodes: &[Node],
-) -> Markup {
+) -> Html {
     tasks.sort_by_cached_key(|task| match task.desired_state {
         TaskState::Running | TaskState::Ready => (false, task.slot, Reverse(None)),
         _ => (true, 0, Reverse(dates::parse(&task.created_at))),
@@ -300,7 +300,7 @@ pub(super) fn task_table(
     html! { (table(["Task", "Node", "Status", "Since"], rows)) (pager) }
 }
 
-fn task_badge(task: &Task, node: Option<&Node>) -> Markup {
+fn task_badge(task: &Task, node: Option<&Node>) -> Html {
     use TaskState::{Complete, Failed, Orphaned, Rejected, Remove, Running, Shutdown};
     let name = task.status.state.as_str();
     match task.status.state {
@@ -318,7 +318,7 @@ fn task_badge(task: &Task, node: Option<&Node>) -> Markup {
     }
 }
 
-fn identity_table(cx: &Context, identities: &[TaskIdentity]) -> Markup {
+fn identity_table(cx: &Context, identities: &[TaskIdentity]) -> Html {
     let (shown, pager) = paged_by(cx, "identities", ROWS, identities);
     let rows = shown.iter().map(|identity| {
         let tone = match identity.state {
@@ -384,7 +384,7 @@ mod tests {
         let mut cx = Context::new(&options, "");
         let finding = json!({"severity": "warning", "subject": {"id": "job"}});
         cx.diagnosis.findings = vec![serde_json::from_value(finding).unwrap()];
-        let shown = status(&cx, &service).0;
+        let shown = status(&cx, &service).into_string();
         assert!(
             shown.contains("warn") && shown.contains("Not running"),
             "{shown}"

@@ -1,7 +1,7 @@
 //! Pages that explain why the cluster can't be shown. Each reloads until the problem is gone.
 
 use http::StatusCode;
-use maud::{Markup, html};
+use maud::{Html, html};
 use waxseal_api_types::{
     ErrorReason, WarningCode,
     docker::{LocalNodeState, Reachability},
@@ -39,7 +39,7 @@ const OUTAGES: [WarningCode; 6] = [
     WarningCode::NotInCluster,
 ];
 
-fn state(status: StatusCode, icon_name: &str, title: &str, body: Markup) -> Response {
+fn state(status: StatusCode, icon_name: &str, title: &str, body: Html) -> Response {
     let page = Page {
         title: title.to_owned(),
         summary: html! {},
@@ -49,7 +49,7 @@ fn state(status: StatusCode, icon_name: &str, title: &str, body: Markup) -> Resp
     (status, page)
 }
 
-fn outage(icon_name: &str, title: &str, body: Markup) -> Response {
+fn outage(icon_name: &str, title: &str, body: Html) -> Response {
     let (status, mut page) = state(StatusCode::SERVICE_UNAVAILABLE, icon_name, title, body);
     let detail = "This page updates when the problem is fixed.";
     page.body = html! { (banner("You can't manage the cluster from here", detail)) (page.body) };
@@ -57,7 +57,7 @@ fn outage(icon_name: &str, title: &str, body: Markup) -> Response {
 }
 
 /// Explains that this node works, but doesn't have a cluster's state.
-fn not_a_manager(title: &str, body: Markup) -> Response {
+fn not_a_manager(title: &str, body: Html) -> Response {
     state(StatusCode::SERVICE_UNAVAILABLE, "nodes", title, body)
 }
 
@@ -206,7 +206,7 @@ fn without_manager(cx: &Context, status: &NodeStatus, cause: Option<&Finding>) -
     })
 }
 
-fn manager_row(manager: &Manager) -> (&str, [Markup; 3]) {
+fn manager_row(manager: &Manager) -> (&str, [Html; 3]) {
     let name = Some(&manager.hostname).filter(|name| !name.is_empty());
     let name = name.unwrap_or(&manager.node_id);
     let tone = match manager.reachability {
@@ -223,7 +223,7 @@ fn manager_row(manager: &Manager) -> (&str, [Markup; 3]) {
     (&manager.node_id, cells)
 }
 
-fn locked(cx: &Context, status: &NodeStatus) -> Markup {
+fn locked(cx: &Context, status: &NodeStatus) -> Html {
     html! {
         p {
             "Its state is encrypted, and it needs the unlock key after a restart. In the meantime, "

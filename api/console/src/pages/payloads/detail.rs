@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use waxseal_api_types::{
     sources::SecretOrigin,
     versions::{CurrentValue, Progress, Rollout, Unused, Versions},
@@ -76,7 +76,7 @@ pub(in crate::pages) async fn page(cx: &Context<'_>, kind: Kind) -> Result<Page,
 }
 
 /// Links to the services that use an object, including those that have no tasks.
-fn services(cx: &Context, value: Option<&CurrentValue>) -> Markup {
+fn services(cx: &Context, value: Option<&CurrentValue>) -> Html {
     html! {
         @for (index, name) in value.iter().flat_map(|it| &it.services).enumerate() {
             @if index > 0 { ", " }
@@ -85,7 +85,7 @@ fn services(cx: &Context, value: Option<&CurrentValue>) -> Markup {
     }
 }
 
-fn last_error(cx: &Context, SecretOrigin { status, .. }: &SecretOrigin) -> Markup {
+fn last_error(cx: &Context, SecretOrigin { status, .. }: &SecretOrigin) -> Html {
     html! {
         @if let Some(at) = &status.last_error_at {
             (dates::relative(cx, at))
@@ -95,7 +95,7 @@ fn last_error(cx: &Context, SecretOrigin { status, .. }: &SecretOrigin) -> Marku
 }
 
 /// Explains that the current version can still fail.
-fn monitoring(versions: &Versions, rollout: &Rollout) -> Markup {
+fn monitoring(versions: &Versions, rollout: &Rollout) -> Html {
     let tasks = versions.tasks.iter();
     let monitored = tasks.filter(|task| task.progress(versions.version) == Progress::Monitoring);
     let Some(secs) = monitored.filter_map(|task| task.monitoring_secs).max() else {
@@ -116,7 +116,7 @@ fn monitoring(versions: &Versions, rollout: &Rollout) -> Markup {
     Tone::Busy.notice(format!("Version {} is {state}", versions.version), body)
 }
 
-fn overridden(cx: &Context, name: &str) -> Markup {
+fn overridden(cx: &Context, name: &str) -> Html {
     let body = html! {
         p {
             "A rollback or manual update stays until the store's value changes. To use the "
@@ -127,7 +127,7 @@ fn overridden(cx: &Context, name: &str) -> Markup {
     Tone::Warn.notice("The store's value is overridden", body)
 }
 
-fn unused(cx: &Context, kind: Kind, unused: &Unused) -> Markup {
+fn unused(cx: &Context, kind: Kind, unused: &Unused) -> Html {
     let body = html! {
         p {
             @if let Some(at) = &unused.last_used {
@@ -141,7 +141,7 @@ fn unused(cx: &Context, kind: Kind, unused: &Unused) -> Markup {
     Tone::Quiet.notice(format!("No service uses this {}", kind.noun()), body)
 }
 
-fn holders(cx: &Context, kind: Kind, versions: &Versions, rollout: &Rollout) -> Markup {
+fn holders(cx: &Context, kind: Kind, versions: &Versions, rollout: &Rollout) -> Html {
     let (tasks, current) = (&versions.tasks, versions.version);
     if tasks.is_empty() {
         return empty(
@@ -181,7 +181,7 @@ fn holders(cx: &Context, kind: Kind, versions: &Versions, rollout: &Rollout) -> 
     }
 }
 
-fn history(cx: &Context, versions: &Versions, rollout: &Rollout) -> Markup {
+fn history(cx: &Context, versions: &Versions, rollout: &Rollout) -> Html {
     let rows = versions.versions.iter().map(|stored| {
         let status = match rollout.progress() {
             _ if stored.version != versions.version => html! {},

@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use waxseal_api_types::{
     findings::Finding,
     sources::RetainedValue,
@@ -101,13 +101,7 @@ pub(in crate::pages) async fn page(cx: &Context<'_>, kind: Kind) -> Result<Page,
     })
 }
 
-fn cells(
-    cx: &Context,
-    kind: Kind,
-    object: &Payload,
-    details: &Details,
-    state: Markup,
-) -> [Markup; 5] {
+fn cells(cx: &Context, kind: Kind, object: &Payload, details: &Details, state: Html) -> [Html; 5] {
     let version = object.spec.labels.get("waxseal.version");
     [
         html! {
@@ -123,7 +117,7 @@ fn cells(
     ]
 }
 
-fn retained(cx: &Context, kind: Kind, values: &[RetainedValue]) -> Markup {
+fn retained(cx: &Context, kind: Kind, values: &[RetainedValue]) -> Html {
     let explanation = html! {
         p {
             "When you remove a generated secret or an ACME certificate, the cluster keeps its \

@@ -7,7 +7,7 @@ pub(super) mod list;
 
 use std::collections::HashMap;
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use waxseal_api_types::{
     WarningCode,
     findings::Finding,
@@ -79,7 +79,7 @@ impl Details {
     }
 
     /// Describes when an object's value last changed, if the daemon reports it.
-    fn last_change(&self, cx: &Context, id: &str) -> Option<Markup> {
+    fn last_change(&self, cx: &Context, id: &str) -> Option<Html> {
         let value = self.values.get(id)?;
         Some(html! {
             @if let Some(at) = &value.changed_at { (dates::relative(cx, at)) } @else { "Not recorded" }
@@ -90,7 +90,7 @@ impl Details {
     }
 
     /// Describes when the certificate in an object expires, if it contains one.
-    fn expiration(&self, cx: &Context, id: &str) -> Option<Markup> {
+    fn expiration(&self, cx: &Context, id: &str) -> Option<Html> {
         Some(match &self.certificates.get(id)?.expires_at {
             Some(time) => dates::expiration(cx, time),
             None => Tone::Warn.badge("not issued yet"),
@@ -122,7 +122,7 @@ fn tone(progress: Progress) -> Tone {
 }
 
 /// Describes how far the current version's rollout is.
-fn status(rollout: &Rollout, findings: &[&Finding]) -> Markup {
+fn status(rollout: &Rollout, findings: &[&Finding]) -> Html {
     let (done, tasks, progress) = (rollout.updated_tasks, rollout.tasks, rollout.progress());
     let share = note(&format!("{} of {} updated", number(done), number(tasks)));
     match (progress, concern(findings)) {
@@ -140,7 +140,7 @@ fn status(rollout: &Rollout, findings: &[&Finding]) -> Markup {
 }
 
 /// Describes where an object's value comes from, and how its refreshes went.
-fn source(cx: &Context, secret: &Payload, origin: Option<&SecretOrigin>) -> Markup {
+fn source(cx: &Context, secret: &Payload, origin: Option<&SecretOrigin>) -> Html {
     let Some(origin) = origin else {
         return match stack(&secret.spec.labels) {
             "" => text("Manual"),
@@ -182,7 +182,7 @@ mod tests {
         let origin = serde_json::from_value(origin).unwrap();
         let secret = serde_json::from_value(json!({"Spec": {"Name": "db"}})).unwrap();
         let options = test_options();
-        let shown = source(&Context::new(&options, ""), &secret, Some(&origin)).0;
+        let shown = source(&Context::new(&options, ""), &secret, Some(&origin)).into_string();
         assert!(shown.contains("Overridden"), "{shown}");
         assert!(shown.contains("secret refresh --force db"), "{shown}");
         assert!(!shown.contains("Refreshed"), "{shown}");
@@ -196,7 +196,7 @@ mod tests {
         let origin = serde_json::from_value(origin).unwrap();
         let options = test_options();
         let cx = Context::new(&options, "");
-        let shown = source(&cx, &Payload::default(), Some(&origin)).0;
+        let shown = source(&cx, &Payload::default(), Some(&origin)).into_string();
         for part in ["vault1", "Failing", "&lt;sealed&gt;", "5 minutes ago"] {
             assert!(shown.contains(part), "{shown}");
         }
