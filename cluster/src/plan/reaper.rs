@@ -6,6 +6,7 @@ use time::OffsetDateTime;
 
 use super::{
     changes::Changes,
+    scheduler::old_workers::last_on_old_worker,
     shortfall::crash_evidence,
     task::{created_at, exited_on_its_own, status_time},
     versions::awaits_verdict,
@@ -118,6 +119,7 @@ pub(super) fn trim_history<'a>(
     let oldest_first: Vec<_> = newest_first.iter().rev().copied().collect();
     let (failures, needed_until) = crash_evidence(state, &oldest_first, now);
     needed.extend(failures);
+    needed.extend(last_on_old_worker(state, tasks));
     let attempts = tasks.iter().map(|task| attempts_kept(task)).max();
     let surplus = (newest_first.iter().skip(attempts.unwrap_or(1)).rev())
         .filter(|task| is_over(task) && !needed.iter().any(|other| other.id == task.id))

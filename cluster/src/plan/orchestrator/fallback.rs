@@ -41,7 +41,7 @@ pub(super) fn previous_task<'a>(
     let is_on_old_worker = view.node(&last.node_id).is_some_and(is_outdated);
     let needs_more = (has_option() || is_on_old_worker) && !is_same_spec(last.spec(), new.spec())
         || must_encrypt(new) && !must_encrypt(last);
-    (needs_more && lacks_engine(view, service, new)).then_some(last)
+    (needs_more && lacks_engine(view, service, slot, new)).then_some(last)
 }
 
 /// Replaces `previous` with a task that has the same spec, if the restart policy allows it.

@@ -159,7 +159,7 @@ pub(super) fn settle<'a>(
     // The old task should have been stopped when its replacement was created, but a concurrent node
     // report can make that change stale. Stop it again, or the replacement would wait forever.
     let waits = |task: &Task| {
-        task.desired_state < TaskState::Running as i32 && !lacks_engine(view, service, task)
+        task.desired_state < TaskState::Running as i32 && !lacks_engine(view, service, slot, task)
     };
     let stale = if !stale.is_empty() && current.is_some_and(|task| runs(task) || waits(task)) {
         for task in stale {

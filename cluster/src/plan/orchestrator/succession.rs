@@ -15,7 +15,7 @@ use crate::{
         scheduler::{
             engine_options::{is_same_spec, may_return, outdated_home, required_option},
             filter::EngineRequirements,
-            old_workers::is_too_old,
+            old_workers::{is_too_old, last_on_old_worker},
         },
     },
 };
@@ -55,15 +55,28 @@ pub(super) fn save_home(
 
 /// Returns true if every node that could otherwise run a task has an engine or a daemon that is too
 /// old for it. Its predecessor then keeps running, regardless of the update order.
-pub(super) fn lacks_engine(view: &View<'_>, service: &Service, task: &Task) -> bool {
+pub(super) fn lacks_engine(
+    view: &View<'_>,
+    service: &Service,
+    slot: &Slot<'_>,
+    task: &Task,
+) -> bool {
+    if observed_state(task) >= TaskState::Assigned {
+        return false;
+    }
+    // A task that leaves an old worker frees nothing that its replacement could use, and the newer
+    // nodes may be full. It keeps running until the replacement has a node.
+    let last = last_on_old_worker(view.state, &slot.tasks);
+    let worker = last.and_then(|last| view.node(&last.node_id));
+    if worker.is_some_and(|node| is_too_old(view.state, task, node)) {
+        return true;
+    }
     let option = required_option(view.state, task.spec());
     let engine = EngineRequirements::from_task(task, view.state);
     let is_old_candidate = |node: &Node| {
         (task.node_id.is_empty() || task.node_id == node.id) && is_eligible(service, node)
     };
-    if observed_state(task) >= TaskState::Assigned
-        || option.is_none() && !engine.must_encrypt && !view.outdated_nodes().any(is_old_candidate)
-    {
+    if option.is_none() && !engine.must_encrypt && !view.outdated_nodes().any(is_old_candidate) {
         return false;
     }
     // An offline engine's version is unknown, but the update must keep waiting.
@@ -89,7 +102,7 @@ pub(super) fn next_lacks_engine(view: &View<'_>, service: &Service, slot: &Slot<
     is_possible
         && build_task(service, None, &slot.place, String::new(), view.now).is_ok_and(|mut task| {
             inherit(view, service, slot, &mut task);
-            lacks_engine(view, service, &task)
+            lacks_engine(view, service, slot, &task)
         })
 }
 

@@ -10,6 +10,7 @@ use crate::{
     State, is_outdated,
     objects::{Node, Task, TaskState},
     observed_state,
+    plan::task::active_since,
 };
 
 /// Returns true if a node's version keeps it from getting a task.
@@ -18,6 +19,18 @@ pub(in crate::plan) fn is_too_old(state: &State, task: &Task, node: &Node) -> bo
         && !state
             .tasks_of_node(&node.id)
             .any(|old| is_precedent(old, task))
+}
+
+/// Returns the last of a slot's tasks that reached a node, if that node is outdated. The slot must
+/// keep this task in its history, or it couldn't return there.
+pub(in crate::plan) fn last_on_old_worker<'a>(
+    state: &State,
+    tasks: &[&'a Task],
+) -> Option<&'a Task> {
+    let assigned =
+        (tasks.iter().copied()).filter(|task| observed_state(task) >= TaskState::Assigned);
+    let last = assigned.max_by_key(|task| active_since(task))?;
+    is_outdated(state.node(&last.node_id)?).then_some(last)
 }
 
 /// Returns true if `old` shows that its node can run `task`.

@@ -7,15 +7,15 @@ use super::reason;
 use crate::{
     FEATURE_LEVEL, RELEASE_0_5_LEVEL, feature_level_plugin,
     objects::{
-        Node, NodeObservation, ObserveNodes, PluginDescription, ServiceSpec, Task, TaskState,
-        command::Op, nodes::PLUGIN_TYPE,
+        Availability, Node, NodeObservation, ObserveNodes, PluginDescription, ServiceSpec, Task,
+        TaskState, command::Op, nodes::PLUGIN_TYPE,
     },
     observed_state,
     plan::{
         Obstacle, ShortfallCause,
-        homes::tests::{crash, force, set_level},
+        homes::tests::{crash, force, set_availability, set_level},
         obstacle_on_available_nodes, stalled_update,
-        testing::{World, container, engine, global, native_node, replicated},
+        testing::{World, container, engine, global, native_node, replicated, task_spec},
     },
 };
 
@@ -113,6 +113,34 @@ fn an_update_waits_for_a_newer_worker() {
     world.add_node(worker("n2", FEATURE_LEVEL));
     world.run_for(Duration::MINUTE);
     assert_eq!(running(&world), ["V=1@n2"]);
+}
+
+#[test]
+fn an_update_waits_while_the_newer_workers_are_full() {
+    let mut spec = replicated("web", 1);
+    task_spec(&mut spec)
+        .placement
+        .get_or_insert_default()
+        .max_replicas = 1;
+    let mut world = on_old_worker(spec, FEATURE_LEVEL);
+    world.add_node(worker("n2", FEATURE_LEVEL));
+    world.scale("web", 2);
+    world.run_for(Duration::MINUTE);
+    update(&mut world, 1);
+    let found = running(&world);
+    assert!(found.len() == 2 && found[0] == "V=0@n1", "{found:?}");
+    report_level(&mut world, "n1", FEATURE_LEVEL);
+    assert_eq!(running(&world), ["V=1@n1", "V=1@n2"]);
+}
+
+#[test]
+fn a_replica_returns_after_a_drain_without_any_history() {
+    let mut world = on_old_worker(replicated("web", 1), FEATURE_LEVEL);
+    world.keep_history(0);
+    set_availability(&mut world, "n1", Availability::Drain);
+    assert_eq!(running(&world), [""; 0]);
+    set_availability(&mut world, "n1", Availability::Active);
+    assert_eq!(running(&world), ["V=0@n1"]);
 }
 
 proptest! {
