@@ -7,8 +7,9 @@ use waxseal_api_types::{
     findings::{Finding, Severity},
 };
 use waxseal_cluster::{
-    PREVIOUS_RELEASE, State, counted, is_outdated, is_waxseal_node,
+    FEATURE_LEVEL, PREVIOUS_RELEASE, State, counted, is_outdated, is_waxseal_node,
     objects::{Node, NodeState},
+    oldest_level,
     plan::{
         LABEL_VERSION, PLUGIN_ENGINE_LOST, PLUGIN_ENGINE_OFFLINE, PLUGIN_ISOLATED,
         PLUGIN_NO_OVERLAY, has_limitation,
@@ -45,7 +46,10 @@ pub(super) fn check(inputs: &Inputs, state: &State, findings: &mut Vec<Finding>)
         }
         let is_explained = has(Code::EngineUnavailable) || has(Code::EngineLiveRestore);
         found.extend(engine(node, &name).filter(|_| !is_explained));
-        found.extend(outdated(node, &name));
+        // Nodes can't report a new version until the cluster accepts changes.
+        if state.feature_level() >= oldest_level(FEATURE_LEVEL) {
+            found.extend(outdated(node, &name));
+        }
         if !has(Code::ClockSkew) {
             found.extend(clock(inputs, node, &name));
         }

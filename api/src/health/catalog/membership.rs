@@ -102,7 +102,10 @@ pub(super) fn failed_node(failure: StartFailure, copy: &StateCopy) -> Vec<String
         // The node's files are intact.
         _ if matches!(
             failure,
-            StartFailure::Clock | StartFailure::PortInUse | StartFailure::MemoryLock
+            StartFailure::Clock
+                | StartFailure::PortInUse
+                | StartFailure::MemoryLock
+                | StartFailure::OldManager
         ) =>
         {
             steps![repair]
@@ -171,7 +174,7 @@ pub fn repair(failure: StartFailure) -> Option<&'static str> {
         StartFailure::NewerFormat => "install the newer version of Waxseal that wrote this data",
         StartFailure::OldManager => {
             "install Waxseal 0.5.0 on every manager first, including this one; alternatively, stop \
-             the older managers and upgrade them too, and this manager starts automatically"
+             the older managers and upgrade them too, then unlock this manager if it asks for the key"
         }
         StartFailure::UnreadableState => {
             "install the version of Waxseal that wrote this data, or restore the directory from a \

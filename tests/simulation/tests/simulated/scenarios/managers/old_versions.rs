@@ -40,6 +40,7 @@ fn reports_old_manager(node: &Node) -> Result<()> {
     let error = node.engine.get("/info")?["Swarm"]["Error"].to_string();
     let words = ["can share a cluster only with", "upgrade them too"];
     ensure!(words.iter().all(|part| error.contains(part)), "{error}");
+    ensure!(!error.contains("swarm leave"), "{error}");
     Ok(())
 }
 
