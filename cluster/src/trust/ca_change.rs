@@ -34,6 +34,7 @@ const SHARED_ROOT: &str = "stock Docker Engines accept a manager certificate fro
 const PENDING_SIGNATURE: &str = "this plan assumes that the external CA cross-signs the new root; \
     if it doesn't, offline Docker Engines can't follow";
 
+/// Rejects `--compromised` while the current CA has expired or has locked the managers out.
 const REPLACE_FIRST: &str = "nodes need their current certificates to follow this change, so \
     --compromised would disconnect all of them; replace the CA without that flag, and then rotate \
     again with it";
@@ -75,10 +76,12 @@ pub enum ImmediateCause {
 }
 
 impl Method {
-    /// Returns the reason that a new root isn't cross-signed.
+    /// Returns the reason that a new root lacks a cross-signature that would have been useful.
     pub fn reason(&self) -> Option<String> {
         match self {
-            Method::SameRoot | Method::CrossSigned => None,
+            Method::SameRoot
+            | Method::CrossSigned
+            | Method::Immediate(ImmediateCause::SameSubjectAndKey) => None,
             Method::Announced(reason) => Some(reason.to_string()),
             Method::Immediate(cause) => Some(cause.to_string()),
         }
@@ -291,6 +294,9 @@ impl<'a> Context<'a> {
             chain.has_intermediate().then(|| SHARED_ROOT.to_owned()),
             self.expiring_root(&method),
             is_pending.then(|| PENDING_SIGNATURE.to_owned()),
+            // Unlike the other reasons, this one may be a passing fault.
+            (method.reason())
+                .filter(|_| matches!(method, Method::Announced(NoCrossSignature::ExternalCa(_)))),
         ];
         CaChange {
             method,
@@ -323,7 +329,7 @@ impl<'a> Context<'a> {
             }
             None => mark_issuers_compromised(&mut new),
         }
-        if request.compromised {
+        if request.compromised && self.cluster.rotation().is_none_or(|it| !it.compromised) {
             let chain = self.target.as_ref().unwrap_or(&self.current);
             self.check_keys(chain, self.target.is_some(), true)?;
         }
@@ -446,9 +452,10 @@ impl<'a> Context<'a> {
         if is_safe || self.may_strand(&nodes, request) {
             return Ok(());
         }
+        let reason = method.reason().map_or_default(|it| format!("; {it}"));
         Err(Refusal::precondition(format!(
             "this change could lock out the workers that run a Waxseal version before \
-             {PREVIOUS_RELEASE}: {}",
+             {PREVIOUS_RELEASE}: {}{reason}",
             nodes.join(", ")
         ))
         .hint("upgrade those workers, remove them, or add --leave-behind to `waxseal ca rotate`"))

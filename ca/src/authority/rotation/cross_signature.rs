@@ -16,8 +16,8 @@ pub enum CrossSignature {
     /// The signature hasn't been requested yet. A preview never asks an external CA for one, and
     /// assumes that the CA would sign.
     Pending,
-    /// There is no signature. The rotation still starts, but it *announces* the new root: nodes
-    /// must trust both roots before any of them renews.
+    /// There is no signature, so the rotation *announces* the new root: nodes must trust both roots
+    /// before any of them renews. [`NoCrossSignature::ExternalCa`] has the one exception.
     Unavailable(NoCrossSignature),
 }
 
@@ -40,11 +40,12 @@ pub enum NoCrossSignature {
     /// An external CA has the current root's key. It signs only a certificate request, and creating
     /// that request takes the new root's key.
     #[error(
-        "the external CA needs a request that is signed with the new root's key, and the cluster \
-         doesn't have that key"
+        "the external CA needs a request that is signed with the new root's key, which is offline \
+         or in another external CA"
     )]
     NoRequest,
-    /// The external CA is down or rejected the request. Contains the cause.
+    /// The external CA is down or rejected the request. Contains the cause. A rotation that names no
+    /// CA is rejected instead of announced, so that it doesn't overrule the external CA.
     #[error("the external CA can't cross-sign the new root: {0}")]
     ExternalCa(String),
     /// An earlier rotation announced this root, and certificates may depend on it staying trusted.

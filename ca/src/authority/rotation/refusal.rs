@@ -3,9 +3,7 @@
 
 use crate::import::ImportError;
 use crate::skew::time_text;
-use crate::{
-    CaValidity, ChainError, CrossSignError, IssueError, Objection, RootAuthorityError, TrustError,
-};
+use crate::{CaValidity, Objection, RootAuthorityError, TrustError};
 
 /// The reason that a change was rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -77,24 +75,6 @@ pub enum ChangeRefusal {
     /// The CA can't sign node certificates.
     #[error("{0}")]
     Unsuitable(RootAuthorityError),
-    /// No longer returned.
-    #[error("rotating from one external CA to a different external CA is not supported")]
-    BothExternal,
-    /// No longer returned.
-    #[error("the intermediate does not chain to the root that the cluster trusts")]
-    OtherRoot,
-    /// No longer returned.
-    #[error("the current root cannot cross-sign a new root because its path length is 0")]
-    PathLength,
-    /// No longer returned.
-    #[error("nodes would reject the certificates that this root signs: {0}")]
-    Constrained(ChainError),
-    /// No longer returned.
-    #[error("failed to create a certificate request for the new root's key: {0}")]
-    Request(IssueError),
-    /// No longer returned.
-    #[error("unable to generate a cross-signed certificate for root rotation: {0}")]
-    CrossSign(CrossSignError),
 }
 
 impl ChangeRefusal {

@@ -78,7 +78,7 @@ fn print_plan(plan: &RotationPlan, has_own_ca: bool) -> Result<(), Failure> {
             output::line(format!("  {}", shown(problem)))?;
         }
     }
-    for warning in &plan.warnings {
+    for warning in other_warnings(plan) {
         output::line(format!("Warning: {}", shown(warning)))?;
     }
     plan.options.iter().try_for_each(print_options)?;
@@ -144,7 +144,7 @@ pub(super) async fn dry_run(
     if let Some(error) = plan.error {
         return Err(Failure::refused(error));
     }
-    for warning in &plan.warnings {
+    for warning in other_warnings(&plan) {
         output::note(format!("warning: {}", shown(warning)));
     }
     warn_about_keys(client).await;
@@ -199,4 +199,9 @@ fn hindered(status: &RootStatus) -> usize {
         node.contact != NodeContact::Here || node.progress == RotationState::Silent
     };
     status.nodes.iter().filter(trouble).count()
+}
+
+/// Returns the warnings that don't repeat the reason for the method.
+fn other_warnings(plan: &RotationPlan) -> impl Iterator<Item = &String> {
+    (plan.warnings.iter()).filter(|warning| plan.method_reason.as_ref() != Some(warning))
 }
