@@ -6,7 +6,8 @@
 //! connections must close them.
 //!
 //! - The crypto provider is ring, with X25519MLKEM768 as the preferred key exchange. It is passed
-//!   explicitly rather than set as a process-wide default. [`ListenerTls`] chooses among the others.
+//!   explicitly rather than set as a process-wide default. [`ListenerTls`] chooses among the other
+//!   key exchanges.
 //! - TLS 1.3 is the default, and TLS 1.2 is opt-in.
 //! - Resumption is disabled on both sides because a resumed session skips the certificate check.
 //! - Certificate validity, including for roots, is checked against the [`crate::Clock`].

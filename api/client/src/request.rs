@@ -94,8 +94,8 @@ impl<'a, T> Request<'a, T> {
         self.decoding(|_| Ok(()))
     }
 
-    /// Returns `None` if the response has no body, and for a change in a dry run that the daemon
-    /// doesn't support.
+    /// Returns `None` if the response has no body, or if this is a dry run that the daemon doesn't
+    /// support for this change.
     pub fn optional(self) -> Request<'a, Option<T>>
     where
         T: DeserializeOwned,

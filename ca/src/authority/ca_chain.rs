@@ -17,18 +17,18 @@ use crate::{CaKind, CaValidity, IssuerInfo, RootAuthority, RootAuthorityError, c
 pub struct NodeCa {
     /// The CA's certificates.
     pub chain: CaChain,
-    /// Who has the key for the chain's first certificate.
+    /// The holder of the key for the chain's first certificate.
     pub signer: Signer,
 }
 
-/// Who has a CA's private key.
+/// The holder of a CA's private key.
 #[derive(Clone)]
 pub enum Signer {
     /// The cluster has this key, in PKCS#8 PEM format.
     Local(Zeroizing<Vec<u8>>),
     /// Only an external CA has the key.
     External,
-    /// The operator has yet to provide a usable key. Such a CA can be previewed, but not installed.
+    /// The operator hasn't provided a usable key. Such a CA can be previewed, but not installed.
     Assumed,
 }
 
@@ -149,7 +149,7 @@ impl CaChain {
         self.root.info == other.root.info
     }
 
-    /// Returns every certificate as one PEM block each.
+    /// Returns one PEM block for each certificate.
     pub fn pem(&self) -> &str {
         &self.pem
     }

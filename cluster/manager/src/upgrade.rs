@@ -1,7 +1,8 @@
-//! Raises the feature level of a cluster that an older release left behind.
+//! Raises the feature level of a cluster that last ran an older release.
 //!
-//! The usual raise waits for every manager, but the cluster accepts no changes until this one is
-//! done, so a quorum is enough. An older manager that comes back later stops at the new level.
+//! The level usually rises only when every manager supports it. Here a quorum is enough, because
+//! the cluster can't accept changes until the level rises. An older manager that comes back later
+//! stops at the new level.
 
 use std::{sync::Arc, time::Duration};
 
@@ -19,8 +20,8 @@ use crate::{
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Keeps trying until the cluster has a supported level. This can take long, because a new member
-/// has no state yet, and a state that is being given back to Docker can't change.
+/// Keeps trying until the cluster has a supported level. This can take a long time, because a new
+/// member has no state yet, and a state that is being given back to Docker can't change.
 pub(crate) async fn raise_level_eventually(core: Arc<Core>, replica: Replica) {
     while core.read(|state| state.feature_level()) < oldest_level(core.feature_level) {
         raise_level_if_due(&core, &replica).await;

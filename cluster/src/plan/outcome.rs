@@ -101,7 +101,7 @@ pub(super) fn run_time(task: &Task) -> Duration {
     run_time_until(task, status_time(task))
 }
 
-/// Returns how long a task had been running at a time, or zero if it never ran.
+/// Returns how long a task had been running at `end`, or zero if it never ran.
 pub(super) fn run_time_until(task: &Task, end: Option<OffsetDateTime>) -> Duration {
     let times = end.zip(running_since(task));
     times.map_or(Duration::ZERO, |(end, start)| end - start)

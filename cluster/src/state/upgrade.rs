@@ -1,8 +1,8 @@
 //! Which versions can share a cluster, and how a cluster from an older release catches up.
 //!
-//! A release runs only next to the one before it, but opens the data of every release. A cluster
-//! with a lower feature level first raises its level, and accepts no other changes until then. As a
-//! result, only the code that replays the log has to know about those levels.
+//! A release can share a cluster only with the one before it, but reads the data of every release.
+//! A cluster with a lower feature level first raises its level, and rejects other changes until
+//! then. As a result, only the code that replays the log has to know about those levels.
 
 use super::{
     State,
@@ -28,8 +28,8 @@ pub fn is_outdated(node: &Node) -> bool {
     announced_level(node).is_some_and(|level| level < oldest_level(FEATURE_LEVEL))
 }
 
-/// Returns the command that raises a cluster's feature level. The command is rejected if the cluster
-/// object has changed in the meantime.
+/// Returns the command that raises a cluster's feature level. The command is rejected if the
+/// cluster object has changed in the meantime.
 pub fn raise_level(cluster: &Cluster, feature_level: u32) -> Op {
     Op::UpdateCluster(Box::new(UpdateCluster {
         cluster: Some(Cluster {

@@ -294,7 +294,7 @@ impl<'a> Context<'a> {
             chain.has_intermediate().then(|| SHARED_ROOT.to_owned()),
             self.expiring_root(&method),
             is_pending.then(|| PENDING_SIGNATURE.to_owned()),
-            // Unlike the other reasons, this one may be a passing fault.
+            // Unlike the other reasons, this one may be temporary.
             (method.reason())
                 .filter(|_| matches!(method, Method::Announced(NoCrossSignature::ExternalCa(_)))),
         ];
@@ -433,8 +433,8 @@ impl<'a> Context<'a> {
         names.collect()
     }
 
-    /// Workers before 0.5.0 can follow a routine, cross-signed rotation. Any other new CA could lock
-    /// them out, and their tasks would then start elsewhere while the originals keep running.
+    /// Workers before 0.5.0 can follow a routine, cross-signed rotation. Any other new CA could
+    /// lock them out, and their tasks would then start elsewhere while the originals keep running.
     fn check_outdated(
         &self,
         change: &Change,

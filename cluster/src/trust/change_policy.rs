@@ -52,7 +52,7 @@ pub struct Request {
     pub leaves_behind: bool,
     /// True if the change is part of creating the cluster.
     pub is_new_cluster: bool,
-    /// True if the operator named no CA, so the cluster generates a root.
+    /// True if the operator didn't specify a CA, so the cluster generates a root.
     pub is_routine: bool,
 }
 

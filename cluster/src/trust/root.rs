@@ -298,8 +298,9 @@ pub fn start_rotation(
     pin_join_tokens(cluster);
 }
 
-/// Replaces the root at once, without cross-signing. Waxseal nodes follow through the trust
-/// history. Other nodes can follow only if the new root `keeps_key`, and also the old root's subject.
+/// Replaces the root immediately, without cross-signing. Waxseal nodes follow through the trust
+/// history. Other nodes can follow only if the new root keeps the old root's key (`keeps_key`) and
+/// subject.
 pub(crate) fn replace_root(
     cluster: &mut Cluster,
     new: &NodeCa,

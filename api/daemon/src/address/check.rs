@@ -12,7 +12,7 @@ pub(crate) enum Purpose<'a> {
     NewManager,
     /// Become the only manager of a cluster that is restored from a backup.
     Restore,
-    /// Move from the `old` addresses. Only those that `change` names are checked, so that a problem
+    /// Move from the `old` addresses. Only the addresses in `change` are checked, so that a problem
     /// with one address doesn't prevent the repair of another.
     Change {
         old: &'a Addresses,

@@ -71,7 +71,7 @@ pub(crate) struct NodeFile {
     /// The daemon then derives the addresses from the other fields and from `engine.pb`.
     #[prost(message, optional, tag = "16")]
     pub(crate) addresses: Option<StoredAddresses>,
-    /// A feature level that the cluster has reached, or 0 if it's unknown. Only a manager records it.
+    /// A feature level that the cluster has reached, or 0 if unknown. Only a manager records it.
     #[prost(uint32, tag = "17")]
     pub(crate) feature_level: u32,
 }

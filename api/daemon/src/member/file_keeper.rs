@@ -1,5 +1,6 @@
 //! Restores a running node's deleted files from the copies in memory. Otherwise, a manager could
-//! lose the key to its Raft log at the next start. Also keeps the feature level in `node.pb` current.
+//! lose the key to its Raft log at the next start. Also keeps the feature level in `node.pb`
+//! current.
 
 use std::{os::unix::fs::MetadataExt, path::Path, sync::Arc, time::Duration};
 

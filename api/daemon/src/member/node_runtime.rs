@@ -36,7 +36,7 @@ use crate::{
     },
 };
 
-/// What a member's background tasks share, on workers and managers: the node's keys, its addresses,
+/// State that background tasks share on workers and managers: the node's keys, its addresses,
 /// and its manager, if one is running.
 pub(crate) struct NodeRuntime {
     pub(crate) context: Arc<DaemonContext>,

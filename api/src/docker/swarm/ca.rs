@@ -33,7 +33,8 @@ pub(crate) fn parse_requested_ca(
 }
 
 /// Applies a requested root CA change to the cluster object, which must already have the new
-/// settings. Doesn't propose anything. Returns how the nodes follow, or `None` if the CA stays.
+/// settings. Doesn't propose anything. Returns how the nodes follow, or `None` if the CA doesn't
+/// change.
 ///
 /// # Errors
 /// Returns the same messages as Docker Engine where it rejects the same change.

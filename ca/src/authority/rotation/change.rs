@@ -1,8 +1,8 @@
 //! Decides whether a requested CA change starts, continues, or aborts a root rotation, or just
 //! replaces the signing key.
 //!
-//! Any CA can replace any other. [`CrossSignature`] describes what happens if the current root can't
-//! cross-sign the new one.
+//! Any CA can replace any other. [`CrossSignature`] describes what happens if the current root
+//! can't cross-sign the new one.
 
 use time::OffsetDateTime;
 
@@ -46,7 +46,7 @@ impl CurrentCa<'_> {
 
 /// The new CA that an operator specified for a rotation.
 pub struct RequestedCa {
-    /// `None` if the operator named no CA.
+    /// `None` if the operator didn't specify a CA.
     ca: Option<NodeCa>,
     /// The reason that the given key is unusable. It is reported only if the certificate is valid.
     key_error: Option<ImportError>,
@@ -107,7 +107,7 @@ impl RequestedCa {
         self
     }
 
-    /// Returns the CA that the operator named, before any checks.
+    /// Returns the CA that the operator specified, before any checks.
     pub fn ca(&self) -> Option<&NodeCa> {
         self.ca.as_ref()
     }

@@ -7,7 +7,7 @@ use crate::authority::cfssl::cross_sign_request;
 use crate::x509::pem;
 use crate::{CrossSignError, Objection, TrustBundle, TrustError, Verdict};
 
-/// The current root's signature on a new root, with which nodes that trust only the current root
+/// The current root's signature on a new root. It lets nodes that trust only the current root
 /// accept the new CA's certificates.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum CrossSignature {
@@ -17,7 +17,7 @@ pub enum CrossSignature {
     /// assumes that the CA would sign.
     Pending,
     /// There is no signature, so the rotation *announces* the new root: nodes must trust both roots
-    /// before any of them renews. [`NoCrossSignature::ExternalCa`] has the one exception.
+    /// before any of them renews. [`NoCrossSignature::ExternalCa`] describes the only exception.
     Unavailable(NoCrossSignature),
 }
 
@@ -31,21 +31,21 @@ pub enum NoCrossSignature {
     /// An intermediate signs, so the cluster doesn't have the current root's key.
     #[error("the current root's key is offline, because an intermediate signs")]
     OfflineKey,
-    /// The current root allows no CAs below it.
+    /// The current root doesn't allow CAs below it.
     #[error("the current root has a path length of 0, so it can't sign another CA")]
     PathLength,
     /// Nodes that accept the new CA would reject its chain through the current root.
     #[error("nodes would reject a chain through the current root, because {0}")]
     Rejected(Objection),
     /// An external CA has the current root's key. It signs only a certificate request, and creating
-    /// that request takes the new root's key.
+    /// that request requires the new root's key.
     #[error(
         "the external CA needs a request that is signed with the new root's key, which is offline \
          or in another external CA"
     )]
     NoRequest,
-    /// The external CA is down or rejected the request. Contains the cause. A rotation that names no
-    /// CA is rejected instead of announced, so that it doesn't overrule the external CA.
+    /// The external CA is down or rejected the request. Contains the cause. A rotation that doesn't
+    /// specify a CA is rejected instead of announced, so that it doesn't overrule the external CA.
     #[error("the external CA can't cross-sign the new root: {0}")]
     ExternalCa(String),
     /// An earlier rotation announced this root, and certificates may depend on it staying trusted.
@@ -56,7 +56,7 @@ pub enum NoCrossSignature {
     Signing(String),
 }
 
-/// How far a manager can get without calling an external CA.
+/// The result that a manager can produce without calling an external CA.
 pub(super) enum Attempt {
     /// The cross-signed root as PEM.
     Signed(String),
@@ -75,7 +75,7 @@ impl CrossSignature {
     }
 }
 
-/// Has `old` cross-sign the root of `new`. `trust` is the root of `old`.
+/// Cross-signs the root of `new` with `old`. `trust` is the root of `old`.
 pub(super) fn attempt(
     old: &NodeCa,
     trust: &TrustBundle,

@@ -340,8 +340,8 @@ pub(super) async fn fetch_root(
     })
 }
 
-/// Exchanges `Hello` messages with the manager, and checks its version and clock. Returns true for a
-/// stock manager, which doesn't support `Hello`.
+/// Exchanges `Hello` messages with the manager, and checks its version and clock. Returns true for
+/// a stock manager, which doesn't support `Hello`.
 ///
 /// The response arrives over an unverified connection, so it is used only to fail the join with
 /// a clearer error than a rejected certificate would produce.

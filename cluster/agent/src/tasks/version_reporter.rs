@@ -1,4 +1,4 @@
-//! Decides when the managers hear about a task's secrets and configs.
+//! Decides when to report a task's secrets and configs to the managers.
 
 use std::sync::Arc;
 
@@ -13,7 +13,7 @@ use crate::context::AgentContext;
 pub(super) struct VersionReporter {
     context: Arc<AgentContext>,
     task_id: String,
-    /// What the node knows now. A change stays here until one of the methods passes it on.
+    /// The node's latest report. A change stays here until one of the methods passes it on.
     pub(super) report: VersionReport,
     /// The last report sent to the managers, so that a persistent problem is reported only once.
     sent: VersionReport,
@@ -44,7 +44,7 @@ impl VersionReporter {
         reports.report_versions(&self.task_id, self.report.clone());
     }
 
-    /// Sends the report and returns true if it has changed. Otherwise, only attaches it.
+    /// If the report has changed, sends it and returns true. Otherwise, only attaches it.
     pub(super) fn send_if_changed(&mut self) -> bool {
         let has_changed = self.report != self.sent;
         if has_changed {

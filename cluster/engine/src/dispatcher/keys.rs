@@ -62,7 +62,8 @@ impl KeySets {
         }
     }
 
-    /// Returns when [`KeySets::expects_newer`] becomes false without another message, if it does.
+    /// Returns the time, if any, at which [`KeySets::expects_newer`] becomes false without another
+    /// message.
     pub(crate) fn deadline(&self) -> Option<Instant> {
         match self.backlog {
             Backlog::Empty | Backlog::Announced => None,

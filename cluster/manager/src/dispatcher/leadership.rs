@@ -34,7 +34,7 @@ impl OwnLeadership {
         state.position().filter(|_| self.recorded.initialized())
     }
 
-    /// Records the leadership unless that has been done.
+    /// Records the leadership unless it's already recorded.
     pub(super) async fn record(&self, core: &Core) -> Result<(), Status> {
         let propose = async || {
             let id =

@@ -33,7 +33,7 @@ impl State {
     /// Returns a [`Refusal`] if the stack's name or one of its grants is invalid.
     pub fn review_confinement(&self, confinement: &Confinement) -> Result<Review, Refusal> {
         let (new, mut review) = self.check_confinement(confinement)?;
-        // Stored commands weren't checked for this, so it must not affect how they are applied.
+        // Stored commands never had this check, so it must not affect how they are applied.
         if self.confinement(&new.stack).is_none() {
             let ambiguous = self.rules().ambiguous_retained_values(&new.stack);
             review.violations.extend(ambiguous);

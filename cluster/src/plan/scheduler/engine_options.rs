@@ -140,7 +140,7 @@ pub(in crate::plan) fn spec_digest(spec: &TaskSpec) -> Vec<u8> {
     Sha256::digest(normalized(spec).encode_to_vec()).to_vec()
 }
 
-/// Returns true if two specs ask the same of a node.
+/// Returns true if two specs have the same requirements for a node.
 pub(in crate::plan) fn is_same_spec(one: &TaskSpec, other: &TaskSpec) -> bool {
     one == other || normalized(one) == normalized(other)
 }

@@ -1,7 +1,8 @@
 //! Keeps new tasks off the workers that run a version from before the previous release.
 //!
-//! Such a worker keeps its tasks, because they would keep running there if the managers moved them.
-//! It also restarts them with the same spec, so that a crash doesn't become an outage.
+//! Such a worker keeps its tasks, because the originals would keep running if the managers
+//! rescheduled them. The worker also restarts its tasks with the same spec, so that a crash doesn't
+//! become an outage.
 
 use std::collections::HashMap;
 
@@ -22,7 +23,7 @@ pub(in crate::plan) fn is_too_old(state: &State, task: &Task, node: &Node) -> bo
 }
 
 /// Returns the last of a slot's tasks that reached a node, if that node is outdated. The slot must
-/// keep this task in its history, or it couldn't return there.
+/// keep this task in its history, or its replica couldn't return to that node.
 pub(in crate::plan) fn last_on_old_worker<'a>(
     state: &State,
     tasks: &[&'a Task],

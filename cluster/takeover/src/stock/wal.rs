@@ -13,7 +13,7 @@
 //!
 //! An incomplete last record is ignored and reported, but only if nothing except zeros follows it.
 //! If the file ends inside a record and is smaller than a full segment, the file was truncated,
-//! which is an error. So is any other damage, a missing segment, or an unknown type.
+//! which is an error. Other damage, a missing segment, and an unknown type are errors too.
 
 use std::io::{BufRead, BufReader, Read};
 

@@ -28,7 +28,7 @@ use crate::{
     output::{self, Format, ListFormat, Pairs, Table, decode_response, shown},
 };
 
-// The order decides which heading in the help a command is listed under.
+// A command's position here determines its heading in the help.
 /// Manage cluster nodes
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {

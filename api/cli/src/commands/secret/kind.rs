@@ -7,7 +7,7 @@ use waxseal_client::PayloadKind;
 pub(crate) struct Kind {
     /// "secret" or "config".
     pub(crate) noun: &'static str,
-    /// Selects the routes.
+    /// Selects the routes for secrets or for configs.
     pub(crate) api: PayloadKind,
     /// Maximum payload size, the same as in Docker Engine.
     pub(crate) max_bytes: usize,

@@ -31,7 +31,7 @@ pub(crate) use join::{Join, enter};
 pub(crate) use keys::{join_commands, waxseal_join_command};
 pub(crate) use rotate_keys::{SUGGESTION, warn_about_keys};
 
-// The order decides which heading in the help a command is listed under.
+// A command's position here determines its heading in the help.
 /// Create, join, leave, or update a cluster
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {

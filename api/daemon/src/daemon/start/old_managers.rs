@@ -1,4 +1,4 @@
-//! Keeps a manager from starting next to managers that are too old.
+//! Keeps a manager from starting in a cluster whose other managers are too old.
 //!
 //! The check needs neither the unlock key nor the Raft log. It therefore runs before any file is
 //! changed, and the operator can still go back to the version that wrote the files.
@@ -38,7 +38,7 @@ pub(super) async fn check_other_managers(
     {
         return Ok(());
     }
-    // The rest of the start restores or reports unreadable roots.
+    // A later startup step restores or reports unreadable roots.
     let Ok((trust, _)) = Keys::public_trust(&context.storage.root.swarm(), clock.now()) else {
         return Ok(());
     };

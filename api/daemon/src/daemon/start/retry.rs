@@ -1,5 +1,5 @@
-//! Retries a failed start after the clock is set, a disk is mounted, disk space is freed, or an older
-//! manager has stopped.
+//! Retries a failed start after the clock is set, a disk is mounted, disk space is freed, or an
+//! older manager has stopped.
 
 use std::{
     path::Path,
@@ -14,7 +14,7 @@ use crate::{daemon::Daemon, storage::NodeStorage};
 
 /// Polling interval for clock changes and new mounts.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
-/// Interval between attempts if only a new attempt can show that the cause is gone.
+/// Retry interval for failures whose cause can be checked only by trying again.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// A jump larger than this, relative to the monotonic clock, means the wall clock was adjusted.
 const MIN_CLOCK_STEP: time::Duration = time::Duration::MINUTE;

@@ -1,4 +1,4 @@
-//! Tests upgrades that skip a release. Today's binary plays the release that is too old.
+//! Tests upgrades that skip a release. The current binary acts as the release that is too old.
 
 use std::{collections::BTreeMap, fs, path::Path, path::PathBuf};
 
