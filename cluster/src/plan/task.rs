@@ -13,7 +13,8 @@ use crate::{
     objects::{
         Annotations, Cluster, Driver, Endpoint, IpamOptions, Network, NetworkAttachment,
         NetworkSpec, Node, NodeState, Service, Task, TaskSpec, TaskState, TaskStatus,
-        nodes::node_state, tasks::is_job,
+        nodes::node_state,
+        tasks::{is_job, is_wanted},
     },
     observed_state, timestamp, variables,
 };
@@ -67,6 +68,16 @@ pub fn stop_grace_period(task: &Task) -> time::Duration {
 
 pub(super) fn created_at(task: &Task) -> OffsetDateTime {
     opt_date_time(task.meta().created_at.as_ref()).unwrap_or(OffsetDateTime::UNIX_EPOCH)
+}
+
+/// Returns a slot's oldest running task, or else the assigned task whose status changed last. With
+/// `start-first`, the old task outlives the replacements that fail. `tasks` are ordered by age.
+pub(super) fn last_assigned<'a>(tasks: &[&'a Task]) -> Option<&'a Task> {
+    let assigned =
+        || (tasks.iter().copied()).filter(|task| observed_state(task) >= TaskState::Assigned);
+    let running =
+        assigned().find(|task| is_wanted(task) && observed_state(task) == TaskState::Running);
+    running.or_else(|| assigned().max_by_key(|task| status_time(task)))
 }
 
 /// Returns when the task's node first reported it as running, if that was recorded.

@@ -60,7 +60,7 @@ impl State {
             return Ok(());
         }
         Err(Refusal::precondition(format!(
-            "the cluster is still at feature level {}, and accepts changes once it reaches level \
+            "the cluster is at feature level {}, and can't accept changes until it reaches level \
              {oldest}",
             self.feature_level()
         ))

@@ -5,18 +5,16 @@ use super::{
     Draft, View, fill_vacancy,
     restart::{RestartDecision, decide_restart},
     slot::Slot,
-    succession::lacks_engine,
+    succession::{is_delayed_by_old_worker, lacks_engine},
 };
 use crate::{
-    is_outdated,
     objects::{Service, Task, TaskState, tasks::is_waiting, update_config::Order},
-    observed_state,
     plan::{
         scheduler::{
             engine_options::{is_same_spec, required_option},
             filter::EngineRequirements,
         },
-        task::active_since,
+        task::last_assigned,
     },
 };
 
@@ -34,12 +32,10 @@ pub(super) fn previous_task<'a>(
     if !is_waiting(new) || !has_option() && !must_encrypt(new) && !has_old_workers() {
         return None;
     }
-    let has_reached_node = |task: &&Task| observed_state(task) >= TaskState::Assigned;
-    let assigned = slot.tasks.iter().copied().filter(has_reached_node);
-    let last = assigned.max_by_key(|task| active_since(task))?;
+    let last = last_assigned(&slot.tasks)?;
     // With the same spec, `new` can run on the same node, so it doesn't need a fallback.
-    let is_on_old_worker = view.node(&last.node_id).is_some_and(is_outdated);
-    let needs_more = (has_option() || is_on_old_worker) && !is_same_spec(last.spec(), new.spec())
+    let needs_more = has_option() && !is_same_spec(last.spec(), new.spec())
+        || is_delayed_by_old_worker(view, slot, new)
         || must_encrypt(new) && !must_encrypt(last);
     (needs_more && lacks_engine(view, service, slot, new)).then_some(last)
 }

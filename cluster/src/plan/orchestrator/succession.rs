@@ -15,8 +15,9 @@ use crate::{
         scheduler::{
             engine_options::{is_same_spec, may_return, outdated_home, required_option},
             filter::EngineRequirements,
-            old_workers::{is_too_old, last_on_old_worker},
+            old_workers::is_too_old,
         },
+        task::{created_at, last_assigned},
     },
 };
 
@@ -64,11 +65,7 @@ pub(super) fn lacks_engine(
     if observed_state(task) >= TaskState::Assigned {
         return false;
     }
-    // A task that leaves an old worker frees nothing that its replacement could use, and the newer
-    // nodes may be full. It keeps running until the replacement has a node.
-    let last = last_on_old_worker(view.state, &slot.tasks);
-    let worker = last.and_then(|last| view.node(&last.node_id));
-    if worker.is_some_and(|node| is_too_old(view.state, task, node)) {
+    if is_delayed_by_old_worker(view, slot, task) {
         return true;
     }
     let option = required_option(view.state, task.spec());
@@ -91,6 +88,23 @@ pub(super) fn lacks_engine(
         Some(node) => !could_take(node),
         None => !view.state.nodes().any(|node| could_take(node)),
     }
+}
+
+/// Returns true if `new` replaces a task whose worker is too old for it, or a task that was restarted
+/// while `new` was waiting. The newer nodes may be full, so that task keeps running until `new` has a
+/// node.
+pub(super) fn is_delayed_by_old_worker(view: &View<'_>, slot: &Slot<'_>, new: &Task) -> bool {
+    let Some(last) = view
+        .outdated_nodes()
+        .next()
+        .and_then(|_| last_assigned(&slot.tasks))
+    else {
+        return false;
+    };
+    let is_restart = slot.tasks.iter().any(|task| task.id == new.id)
+        && created_at(last) > created_at(new)
+        && !is_same_spec(last.spec(), new.spec());
+    is_restart || (view.node(&last.node_id)).is_some_and(|node| is_too_old(view.state, new, node))
 }
 
 /// Like [`lacks_engine`], for the task that a slot would get now.

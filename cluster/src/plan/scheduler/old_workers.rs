@@ -11,7 +11,7 @@ use crate::{
     State, is_outdated,
     objects::{Node, Task, TaskState},
     observed_state,
-    plan::task::active_since,
+    plan::task::last_assigned,
 };
 
 /// Returns true if a node's version keeps it from getting a task.
@@ -22,15 +22,13 @@ pub(in crate::plan) fn is_too_old(state: &State, task: &Task, node: &Node) -> bo
             .any(|old| is_precedent(old, task))
 }
 
-/// Returns the last of a slot's tasks that reached a node, if that node is outdated. The slot must
-/// keep this task in its history, or its replica couldn't return to that node.
+/// Returns a slot's [`last_assigned`] task, if its node is outdated. The slot must keep this task
+/// in its history, or its replica couldn't return to that node.
 pub(in crate::plan) fn last_on_old_worker<'a>(
     state: &State,
     tasks: &[&'a Task],
 ) -> Option<&'a Task> {
-    let assigned =
-        (tasks.iter().copied()).filter(|task| observed_state(task) >= TaskState::Assigned);
-    let last = assigned.max_by_key(|task| active_since(task))?;
+    let last = last_assigned(tasks)?;
     is_outdated(state.node(&last.node_id)?).then_some(last)
 }
 

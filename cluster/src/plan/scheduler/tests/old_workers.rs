@@ -8,12 +8,12 @@ use crate::{
     FEATURE_LEVEL, RELEASE_0_5_LEVEL, feature_level_plugin,
     objects::{
         Availability, Node, NodeObservation, ObserveNodes, PluginDescription, ServiceSpec, Task,
-        TaskState, command::Op, nodes::PLUGIN_TYPE,
+        TaskState, command::Op, nodes::PLUGIN_TYPE, update_config::Order,
     },
     observed_state,
     plan::{
         Obstacle, ShortfallCause,
-        homes::tests::{crash, force, set_availability, set_level},
+        homes::tests::{crash, force, roll_back, set_availability, set_level},
         obstacle_on_available_nodes, stalled_update,
         testing::{World, container, engine, global, native_node, replicated, task_spec},
     },
@@ -140,6 +140,50 @@ fn a_replica_returns_after_a_drain_without_any_history() {
     set_availability(&mut world, "n1", Availability::Drain);
     assert_eq!(running(&world), [""; 0]);
     set_availability(&mut world, "n1", Availability::Active);
+    assert_eq!(running(&world), ["V=0@n1"]);
+}
+
+/// Changes the spec so that it fits on no node.
+fn reserve_too_much(world: &mut World) {
+    world.change_service("web", |spec| {
+        container(spec).env = vec!["V=big".to_owned()];
+        let resources = task_spec(spec).resources.get_or_insert_default();
+        resources.reservations.get_or_insert_default().memory_bytes = 1 << 40;
+    });
+    world.run_for(Duration::MINUTE);
+}
+
+#[test]
+fn a_restart_on_a_newer_worker_keeps_running_while_the_update_waits() {
+    let mut world = on_old_worker(replicated("web", 1), FEATURE_LEVEL);
+    world.add_node(worker("n2", FEATURE_LEVEL));
+    reserve_too_much(&mut world);
+    set_availability(&mut world, "n1", Availability::Drain);
+    for _ in 0..3 {
+        world.run_for(Duration::MINUTE * 2);
+        assert_eq!(running(&world), ["V=0@n2"]);
+        let id = running_tasks(&world)[0].id.clone();
+        world.report(&id, TaskState::Failed);
+    }
+}
+
+#[test]
+fn a_failed_attempt_elsewhere_does_not_expose_the_old_task() {
+    let set_order =
+        |spec: &mut ServiceSpec, order| spec.update.get_or_insert_default().set_order(order);
+    let mut spec = replicated("web", 1);
+    set_order(&mut spec, Order::StartFirst);
+    let mut world = on_old_worker(spec, FEATURE_LEVEL);
+    world.add_node(worker("n2", FEATURE_LEVEL));
+    world.change_service("web", |spec| container(spec).env = vec!["V=1".to_owned()]);
+    world.settle();
+    let attempt = world.state.tasks_of_node("n2").next().unwrap().id.clone();
+    world.pass(Duration::SECOND);
+    world.report(&attempt, TaskState::Failed);
+    roll_back(&mut world, "web");
+    assert_eq!(running(&world), ["V=0@n1"]);
+    world.change_service("web", |spec| set_order(spec, Order::StopFirst));
+    reserve_too_much(&mut world);
     assert_eq!(running(&world), ["V=0@n1"]);
 }
 
