@@ -303,6 +303,8 @@ impl<'a> Recording<'a> {
         let offset = OffsetDateTime::from_unix_timestamp(expected.time + 60)? - SystemClock.now();
         let mut api: BTreeMap<String, Value> =
             serde_json::from_slice(&fs::read(dir.join("api.json"))?)?;
+        // A cluster from before overlay networks gets an ingress network once its level rises.
+        api.retain(|route, recorded| !route.starts_with("/networks") || *recorded != json!([]));
         // The scheduler updates the reason why a task is pending whenever the nodes change.
         let tasks = api.get_mut("/tasks").and_then(Value::as_array_mut);
         for task in tasks.context("no tasks were recorded")? {

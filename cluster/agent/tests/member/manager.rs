@@ -448,6 +448,7 @@ impl Hello for Services {
             nanos: 0,
         });
         Ok(Response::new(HelloResponse {
+            feature_level: waxseal_cluster::FEATURE_LEVEL,
             joining: false,
             server_time,
             ..Default::default()
