@@ -124,6 +124,7 @@ const ACTIONS: &[(&str, Action)] = &[
     ("decide which of the two swarms", Action::Nothing),
     ("if this host is a copy", Action::Nothing),
     ("run waxseal status on another manager", Action::Nothing),
+    ("if another manager has a leader but", Action::Nothing),
     ("wait for the rotation", Action::Nothing),
     ("on that manager, run waxseal status", Action::Nothing),
     ("on a manager, run waxseal ca status", Action::Nothing),
