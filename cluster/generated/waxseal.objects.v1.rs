@@ -2500,7 +2500,7 @@ pub struct Service {
     /// deploy updates it too. Requires feature level 19.
     #[prost(message, repeated, tag = "440")]
     pub deployed: ::prost::alloc::vec::Vec<ObjectVersion>,
-    /// Like `deployed`, but for `previous_spec`.
+    /// The deployed versions that belong to `previous_spec`. See `deployed`.
     #[prost(message, repeated, tag = "441")]
     pub previous_deployed: ::prost::alloc::vec::Vec<ObjectVersion>,
     /// The state version of the latest update or rollback that a client requested at feature level 19.

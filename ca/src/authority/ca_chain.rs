@@ -32,7 +32,7 @@ pub enum Signer {
     Assumed,
 }
 
-/// A CA's certificates, from the one that signs node certificates to the root.
+/// A CA's certificate chain. It starts with the issuer of node certificates and ends with the root.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CaChain {
     intermediates: Vec<CaCertificate>,

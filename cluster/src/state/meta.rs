@@ -50,7 +50,7 @@ pub fn version_of(meta: Option<&Meta>) -> u64 {
         .map_or(0, |version| version.index)
 }
 
-/// Optimistic concurrency check: the version must be exactly the one that the caller read.
+/// Rejects an update if the object has changed since the caller read it.
 pub(crate) fn check_version(expected: u64, meta: Option<&Meta>) -> Result<(), Refusal> {
     if expected == version_of(meta) {
         Ok(())

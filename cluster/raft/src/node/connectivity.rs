@@ -90,7 +90,7 @@ impl RaftNode {
         answers.is_empty() || answers.any(ready).await
     }
 
-    /// Calls the other voters concurrently, and yields each one that responds.
+    /// Calls the other voters concurrently, and yields their IDs as they respond.
     fn call_voters(&self) -> impl Stream<Item = RaftId> {
         let call = move |voter| async move {
             let greeting = async {
