@@ -16,7 +16,7 @@ use tonic::{Request, Response, Status};
 use waxseal_ca::{Clock, SystemClock};
 use waxseal_cluster::objects::{ExitHealth, NodeDescription};
 use waxseal_wire::{
-    assignments::AssignmentTracker,
+    assignments::{AssignedSet, AssignmentTracker},
     swarmkit::{
         AssignmentsMessage, AssignmentsRequest, HeartbeatRequest, HeartbeatResponse,
         SessionMessage, SessionRequest, UpdateTaskStatusRequest, UpdateTaskStatusResponse,
@@ -292,6 +292,10 @@ fn attached_network_ids(cluster: &ClusterUpdates) -> BTreeSet<String> {
         .collect()
 }
 
+fn uses_networks(assigned: &AssignedSet) -> bool {
+    (assigned.tasks.values()).any(|task| !task.networks.is_empty())
+}
+
 /// Waits until [`ADDRESS_LEAD`] after the engine was sent its addresses in these networks.
 async fn wait_for_addresses(session: &Session, networks: &BTreeSet<String>) {
     let mut sent = session.networks.subscribe();
@@ -327,6 +331,7 @@ async fn send_assignments(
     // 2. Send all assigned tasks. Send nothing until the cluster provides them, because an empty
     //    set would stop all containers.
     let mut sent: Option<AssignmentTracker<_>> = None;
+    let mut has_tasks = false;
     loop {
         let (assigned, networks) = {
             let cluster = cluster.borrow_and_update();
@@ -336,7 +341,8 @@ async fn send_assignments(
         let knows_node_now = *knows_node.borrow_and_update();
         let assigned = assigned.filter(|set| knows_node_now || set.tasks.is_empty());
         if let Some(assigned) = assigned {
-            if !assigned.tasks.is_empty() {
+            has_tasks = !assigned.tasks.is_empty();
+            if uses_networks(&assigned) {
                 wait_for_addresses(session, &networks).await;
             }
             let identities = Arc::clone(&context.identities.lock());
@@ -365,12 +371,18 @@ async fn send_assignments(
             changed = knows_node.changed() => if changed.is_err() { return },
             () = sender.closed() => return,
         }
-        sleep(COALESCE_DELAY).await;
+        // An idle engine gets its first tasks right away, unless the node's addresses in their
+        // networks may still be on their way from the manager.
+        let needs_addresses = (cluster.borrow().assigned.as_deref()).is_some_and(uses_networks);
+        if has_tasks || needs_addresses {
+            sleep(COALESCE_DELAY).await;
+        }
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use waxseal_cluster::objects::{Network, NetworkAttachment, Task, TaskSpec};
     use waxseal_wire::swarmkit::EncryptionKey;
 
     use super::*;
@@ -417,6 +429,68 @@ mod tests {
         };
         let all = async { tokio::join!(manager, gate, engine).2 };
         timeout(Duration::from_secs(60), all).await.unwrap()
+    }
+
+    fn task(id: String, networks: usize) -> Task {
+        let mut network = Network::default();
+        let name = &mut network.spec.get_or_insert_default().annotations;
+        name.get_or_insert_default().name = "app".into();
+        network.driver_state.get_or_insert_default().name = "bridge".into();
+        network.ipam.get_or_insert_default().driver = Some(Default::default());
+        let attachment = NetworkAttachment {
+            network: Some(network.into()),
+            ..NetworkAttachment::default()
+        };
+        let mut spec = TaskSpec::default();
+        spec.container.get_or_insert_default().image = "app".into();
+        let mut task = Task {
+            id,
+            spec: Some(spec.into()),
+            networks: vec![attachment; networks],
+            ..Task::default()
+        };
+        task.annotations.get_or_insert_default().name = "app".into();
+        task
+    }
+
+    /// Assigns tasks to an engine that has just received its addresses, each as soon as the engine
+    /// has the previous one. Returns the milliseconds that each task takes to arrive.
+    async fn delays(networks_per_task: &[usize]) -> Vec<u128> {
+        let dir = tempfile::tempdir().unwrap();
+        let context = testing::context(dir.path());
+        let session = Session::new(CertificateOrigin::Here, SessionRequest::default(), true);
+        let session = session.unwrap();
+        session.knows_node.send_replace(true);
+        let (sender, mut receiver) = mpsc::channel(BACKLOG);
+        let gate = send_assignments(&context, &session, &sender);
+        let mut assigned = AssignedSet::default();
+        let assign = |assigned: &AssignedSet| {
+            let assigned = Some(Arc::new(assigned.clone()));
+            (context.cluster).send_modify(|cluster| cluster.assigned = assigned);
+        };
+        let engine = async move {
+            assign(&assigned);
+            receiver.recv().await.unwrap().unwrap();
+            let mut delays = Vec::new();
+            for (number, &count) in networks_per_task.iter().enumerate() {
+                let task = task(number.to_string(), count);
+                assigned.tasks.insert(task.id.clone(), Arc::new(task));
+                let begin = Instant::now();
+                assign(&assigned);
+                assert_eq!(receiver.recv().await.unwrap().unwrap().changes.len(), 1);
+                delays.push(begin.elapsed().as_millis());
+            }
+            delays
+        };
+        let both = async { tokio::join!(gate, engine).1 };
+        timeout(Duration::from_secs(60), both).await.unwrap()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_first_task_without_networks_is_sent_right_away() {
+        assert_eq!(delays(&[0, 0]).await, [0, 50]);
+        assert_eq!(delays(&[1, 0]).await, [100, 50]);
+        assert_eq!(delays(&[0, 1]).await, [0, 100]);
     }
 
     #[tokio::test(start_paused = true)]
