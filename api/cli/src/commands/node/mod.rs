@@ -57,7 +57,7 @@ pub(crate) enum Command {
     Returns(returns::ListArgs),
     /// Approve a node that is waiting to rejoin (see `waxseal node returns`)
     Approve(returns::ApproveArgs),
-    /// Show or set how long a node can rejoin unapproved after its certificate expires
+    /// Show or set how long a node with an expired certificate can rejoin without approval
     ReturnWindow(returns::WindowArgs),
     Rejoin(rejoin::Args),
     ExportValues(export_values::Args),
