@@ -16,7 +16,7 @@ use crate::{
 /// Number of digits in a name's numeric suffix.
 const DIGITS: usize = 10;
 /// The workloads that create secrets.
-pub(crate) const SINGLE: Load = Load::new(1, 1, 3_000, Some(2.5));
+pub(crate) const SINGLE: Load = Load::new(1, 1, 3_000, Some(3.0));
 const SEVERAL: Load = Load::new(1, 16, 8_000, None);
 pub(crate) const CONCURRENT: Load = Load::new(1, 64, 12_000, Some(12.0));
 pub(crate) const LARGE: Load = Load::new(100, 64, 2_000, Some(4.0));
