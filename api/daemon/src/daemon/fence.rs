@@ -42,8 +42,10 @@ struct Fencing {
     has_begun: bool,
     /// The connection to the manager that last responded.
     channel: Option<ManagerChannel>,
-    /// The native tasks that were running when the node was found locked.
+    /// The native tasks that were running when the node was found locked or failed.
     native: Arc<BTreeMap<String, Found>>,
+    /// True if the node has failed, and its native tasks were listed after that.
+    has_listed_after_failure: bool,
     /// The request for the running containers, until the engine responds.
     listing: Option<JoinHandle<Listing>>,
     /// The containers as of the engine's last response, by task ID.
@@ -99,9 +101,7 @@ impl Fencing {
             self.stopping.clear();
             return None;
         };
-        if let Ok(Control::Locked { tasks }) = daemon.control.try_lock().as_deref() {
-            self.native = Arc::clone(tasks);
-        }
+        self.find_native_tasks(daemon).await;
         let native = Arc::clone(&self.native);
         let docker = (context.gate.as_ref()).map(|gate| DockerSocket::new(gate.socket()));
         if let Some(docker) = &docker {
@@ -155,6 +155,21 @@ impl Fencing {
             }
         }
         Some(())
+    }
+
+    /// Finds the native tasks while holding the control lock, so that no agent is starting one.
+    async fn find_native_tasks(&mut self, daemon: &Daemon) {
+        let Ok(control) = daemon.control.try_lock() else {
+            return;
+        };
+        match &*control {
+            Control::Locked { tasks } => self.native = Arc::clone(tasks),
+            Control::Error if !self.has_listed_after_failure => {
+                self.native = Arc::new(daemon.adopt_tasks().await);
+            }
+            _ => {}
+        }
+        self.has_listed_after_failure = matches!(*control, Control::Error);
     }
 
     /// Returns the tasks that must stop, or `None` if no leader responded. `node` must contain the

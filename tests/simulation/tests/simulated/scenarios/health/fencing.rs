@@ -1,8 +1,9 @@
-//! Tests what happens to the tasks on a manager that is locked or gone.
+//! Tests what happens to the tasks on a manager that is locked, failed, or gone.
 
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
+use waxseal_cluster::FEATURE_LEVEL;
 use waxseal_simulation::{Node, Tasks, simulate};
 use waxseal_tests::{eventually, holds_for, node_id};
 
@@ -61,19 +62,24 @@ fn keeps_its_tasks(node: &mut Node) -> Result<()> {
     node.unlock(&key).map(drop)
 }
 
+/// Requires that the task leaves the manager at `index`, and returns its new holders.
+fn moves_without_running_twice(group: &Managers, index: usize) -> Result<Vec<usize>> {
+    holds_for("the task runs at most once", REPLACEMENT, || {
+        ensure!(holders(group).len() <= 1, "{:?}", holders(group));
+        Ok(())
+    })?;
+    let moved = holders(group);
+    ensure!(moved.len() == 1 && moved != [index], "{moved:?}");
+    Ok(moved)
+}
+
 fn never_runs_twice(is_leader: bool) -> Result<()> {
     let mut group = Managers::start(3, &["--autolock"])?;
     let index = (group.leader(0)? + usize::from(!is_leader)) % 3;
     let key = group.nodes[index].unlock_key()?;
     place(&group, index, &format!("-e {}", Tasks::SLOW))?;
     lock(&mut group.nodes[index])?;
-    let runs_once = || {
-        ensure!(holders(&group).len() <= 1, "{:?}", holders(&group));
-        Ok(())
-    };
-    holds_for("the task runs at most once", REPLACEMENT, runs_once)?;
-    let moved = holders(&group);
-    ensure!(moved.len() == 1 && moved != [index], "{moved:?}");
+    let moved = moves_without_running_twice(&group, index)?;
     group.nodes[index].unlock(&key)?;
     holds_for("the task stays on its new node", SOON / 3, || {
         ensure!(holders(&group) == moved, "{:?}", holders(&group));
@@ -91,6 +97,21 @@ fn a_locked_followers_task_never_runs_twice() -> Result<()> {
 #[ignore = "slow; run tests/run"]
 fn a_locked_leaders_task_never_runs_twice() -> Result<()> {
     simulate(|| never_runs_twice(true))
+}
+
+#[test]
+#[ignore = "slow; run tests/run"]
+fn a_task_never_runs_twice_if_its_manager_is_too_new_to_start() -> Result<()> {
+    simulate(|| {
+        let mut group = Managers::start(3, &[])?;
+        let index = group.followers()?[0];
+        place(&group, index, &format!("-e {}", Tasks::SLOW))?;
+        let node = &mut group.nodes[index];
+        node.feature_level = Some(FEATURE_LEVEL + 2);
+        node.restart()?;
+        node.reaches("error")?;
+        moves_without_running_twice(&group, index).map(drop)
+    })
 }
 
 #[test]
@@ -237,12 +258,6 @@ fn removing_a_locked_manager_stops_its_task_before_the_replacement_starts() -> R
         cli.ok_line(&format!("node demote m{index}"))?;
         ensure!(holders(&group) == [index]);
         cli.ok_line(&format!("node rm m{index}"))?;
-        holds_for("the task runs at most once", REPLACEMENT, || {
-            ensure!(holders(&group).len() <= 1, "{:?}", holders(&group));
-            Ok(())
-        })?;
-        let moved = holders(&group);
-        ensure!(moved.len() == 1 && moved != [index], "{moved:?}");
-        Ok(())
+        moves_without_running_twice(&group, index).map(drop)
     })
 }
