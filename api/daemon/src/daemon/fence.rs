@@ -50,9 +50,9 @@ struct Fencing {
     listing: Option<JoinHandle<Listing>>,
     /// The containers as of the engine's last response, by task ID.
     containers: BTreeMap<String, TaskContainer>,
-    /// The tasks that were told to stop. For a container, the value is the pending stop request,
-    /// which continues even if the node is unlocked.
-    stopping: BTreeMap<String, Option<JoinHandle<()>>>,
+    /// The pending stop request for each task. It runs in the background, so that a slow task can't
+    /// delay the list, and it continues even if the node is unlocked.
+    stopping: BTreeMap<String, JoinHandle<()>>,
 }
 
 impl Daemon {
@@ -117,10 +117,7 @@ impl Fencing {
                 self.listing = None;
             }
         }
-        self.stopping.retain(|id, request| match request {
-            Some(request) => !request.is_finished(),
-            None => context.executor.process(id).is_some(),
-        });
+        self.stopping.retain(|_, request| !request.is_finished());
         let processes = native
             .keys()
             .filter(|id| context.executor.process(id).is_some());
@@ -138,9 +135,9 @@ impl Fencing {
                     continue;
                 }
                 tracing::warn!(task = %id, "stopping a task that the managers have replaced or removed");
-                if let Some(Found::Running(execution)) = native.get(&id) {
-                    let told = execution.stop().await;
-                    self.stopping.extend(told.ok().map(|()| (id, None)));
+                if native.contains_key(&id) {
+                    let request = tokio::spawn(stop_native(Arc::clone(&native), id.clone()));
+                    self.stopping.insert(id, request);
                 } else if let Some((docker, container)) =
                     docker.clone().zip(self.containers.get(&id).cloned())
                 {
@@ -150,7 +147,7 @@ impl Fencing {
                             tracing::warn!(container = %container.id, %error, "failed to stop a task, retrying");
                         }
                     });
-                    self.stopping.insert(id, Some(request));
+                    self.stopping.insert(id, request);
                 }
             }
         }
@@ -165,7 +162,11 @@ impl Fencing {
         match &*control {
             Control::Locked { tasks } => self.native = Arc::clone(tasks),
             Control::Error if !self.has_listed_after_failure => {
-                self.native = Arc::new(daemon.adopt_tasks().await);
+                // If this fails, the next step tries again.
+                let Some(tasks) = daemon.adopt_tasks().await else {
+                    return;
+                };
+                self.native = Arc::new(tasks);
             }
             _ => {}
         }
@@ -211,5 +212,14 @@ impl Fencing {
         let (channel, response) = outcome.ok()?;
         self.channel = Some(channel);
         Some(response)
+    }
+}
+
+/// Returns once the task has exited, or if its shim can't be reached.
+async fn stop_native(tasks: Arc<BTreeMap<String, Found>>, id: String) {
+    if let Some(Found::Running(execution)) = tasks.get(&id)
+        && execution.stop().await.is_ok()
+    {
+        execution.wait().await;
     }
 }

@@ -366,13 +366,14 @@ impl Daemon {
         })
     }
 
-    /// Takes over the tasks that an earlier daemon left running.
-    pub(crate) async fn adopt_tasks(&self) -> BTreeMap<String, Found> {
+    /// Takes over the tasks that an earlier daemon left running. Returns `None` if they can't be
+    /// listed.
+    pub(crate) async fn adopt_tasks(&self) -> Option<BTreeMap<String, Found>> {
         match self.context.executor.adopt().await {
-            Ok(tasks) => tasks.into_iter().collect(),
+            Ok(tasks) => Some(tasks.into_iter().collect()),
             Err(error) => {
                 tracing::warn!(%error, "failed to list the tasks that an earlier daemon left running");
-                BTreeMap::new()
+                None
             }
         }
     }

@@ -129,7 +129,7 @@ impl Daemon {
             Ok(member) => self.enter_member_state(control, member),
             Err(error) if error.needs_key() => {
                 *control = Control::Locked {
-                    tasks: Arc::new(self.adopt_tasks().await),
+                    tasks: Arc::new(self.adopt_tasks().await.unwrap_or_default()),
                 };
                 self.set_view(View {
                     error: LOCKED_TEXT.to_owned(),
