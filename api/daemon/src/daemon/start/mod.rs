@@ -67,12 +67,13 @@ impl Daemon {
         let file = match self.member_file() {
             Ok(None) => return self.check_empty(control),
             Ok(Some(file)) if file.phase() == Phase::Incomplete => {
-                // An init or join was interrupted, and no caller was told that it succeeded.
-                tracing::info!("the last init or join was interrupted; removing its files");
+                // No caller was told that the interrupted command succeeded.
+                tracing::info!("the last init, join, or leave was interrupted; cleaning up");
+                // The tasks go first, because only the files show that this work is unfinished.
+                self.remove_tasks().await;
                 if let Err(error) = self.context.storage.root.clear_swarm() {
-                    tracing::error!(%error, "failed to remove the files left by the interrupted init or join");
+                    tracing::error!(%error, "failed to remove the files left by the interrupted command");
                 }
-                self.context.identities.clear();
                 return self.release_engine();
             }
             Ok(Some(file)) => file,
