@@ -1,9 +1,9 @@
-//! Tests managers that start with expired certificates or missing files.
+//! Tests managers that start with expired certificates, missing files, or an unfinished leave.
 
-use std::{fs, time::Duration};
+use std::{fs, thread, time::Duration};
 
 use anyhow::{Result, ensure};
-use waxseal_simulation::{Node, simulate, skip};
+use waxseal_simulation::{Node, Tasks, simulate, skip};
 use waxseal_tests::{eventually, next_write};
 
 use crate::scenarios::{
@@ -123,4 +123,32 @@ fn a_missing_log_is_damage_and_such_a_manager_does_not_vote() -> Result<()> {
 fn node_id_of_stopped(node: &Node) -> Result<String> {
     let chain = waxseal_ca::chain_from_pem(&certificate(node)?)?;
     Ok(waxseal_ca::peer_identity(&chain)?.node_id)
+}
+
+#[test]
+fn the_next_start_stops_the_tasks_of_an_interrupted_leave() -> Result<()> {
+    simulate(|| {
+        let mut node = Node::start("node")?;
+        node.init(&[])?;
+        let (cli, tasks) = (node.cli.clone(), node.tasks.clone());
+        let has_tasks = |count| {
+            ensure!(tasks.running().len() == count, "{:?}", tasks.running());
+            Ok(())
+        };
+        let create = format!("service create --detach --name db -e {} -- db", Tasks::SLOW);
+        cli.ok_line(&create)?;
+        eventually("the task runs", SOON, || {
+            ensure!(node.engine.get("/tasks")?[0]["Status"]["State"] == "running");
+            Ok(())
+        })?;
+        let leaving = thread::spawn(move || cli.ok_line("swarm leave --force"));
+        thread::sleep(Duration::from_secs(1));
+        node.kill();
+        ensure!(leaving.join().expect("the CLI doesn't panic").is_err());
+        thread::sleep(SOON);
+        has_tasks(1)?;
+        node.up()?;
+        eventually("the task has stopped", SOON, || has_tasks(0))?;
+        node.reaches("inactive")
+    })
 }
