@@ -42,7 +42,7 @@ struct Fencing {
     has_begun: bool,
     /// The connection to the manager that last responded.
     channel: Option<ManagerChannel>,
-    /// The native tasks that were running when the node was found locked or failed.
+    /// The native tasks that were running when the node became locked or failed.
     native: Arc<BTreeMap<String, Found>>,
     /// True if the node has failed, and its native tasks were listed after that.
     has_listed_after_failure: bool,
@@ -50,8 +50,8 @@ struct Fencing {
     listing: Option<JoinHandle<Listing>>,
     /// The containers as of the engine's last response, by task ID.
     containers: BTreeMap<String, TaskContainer>,
-    /// The pending stop request for each task. It runs in the background, so that a slow task can't
-    /// delay the list, and it continues even if the node is unlocked.
+    /// The pending stop request for each task. Requests run in the background so that a slow task
+    /// can't delay the report to the leader. They continue even if the node is unlocked.
     stopping: BTreeMap<String, JoinHandle<()>>,
 }
 
@@ -154,7 +154,7 @@ impl Fencing {
         Some(())
     }
 
-    /// Finds the native tasks while holding the control lock, so that no agent is starting one.
+    /// Finds the native tasks while holding the control lock, so that the agent can't start one.
     async fn find_native_tasks(&mut self, daemon: &Daemon) {
         let Ok(control) = daemon.control.try_lock() else {
             return;
@@ -215,7 +215,7 @@ impl Fencing {
     }
 }
 
-/// Returns once the task has exited, or if its shim can't be reached.
+/// Stops a native task and waits for it to exit. Returns early if its shim can't be reached.
 async fn stop_native(tasks: Arc<BTreeMap<String, Found>>, id: String) {
     if let Some(Found::Running(execution)) = tasks.get(&id)
         && execution.stop().await.is_ok()

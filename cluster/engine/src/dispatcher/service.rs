@@ -371,8 +371,8 @@ async fn send_assignments(
             changed = knows_node.changed() => if changed.is_err() { return },
             () = sender.closed() => return,
         }
-        // An idle engine gets its first tasks right away, unless the node's addresses in their
-        // networks may still be on their way from the manager.
+        // An idle engine gets its first tasks right away. Tasks that use a network wait, because
+        // the manager may not have sent the node's addresses yet.
         let needs_addresses = (cluster.borrow().assigned.as_deref()).is_some_and(uses_networks);
         if has_tasks || needs_addresses {
             sleep(COALESCE_DELAY).await;
@@ -453,8 +453,8 @@ mod tests {
         task
     }
 
-    /// Assigns tasks to an engine that has just received its addresses, each as soon as the engine
-    /// has the previous one. Returns the milliseconds that each task takes to arrive.
+    /// Assigns tasks one at a time to an engine that has just received its addresses. Returns
+    /// the milliseconds that each task takes to arrive.
     async fn delays(networks_per_task: &[usize]) -> Vec<u128> {
         let dir = tempfile::tempdir().unwrap();
         let context = testing::context(dir.path());

@@ -69,7 +69,7 @@ impl Daemon {
             Ok(Some(file)) if file.phase() == Phase::Incomplete => {
                 // No caller was told that the interrupted command succeeded.
                 tracing::info!("the last init, join, or leave was interrupted; cleaning up");
-                // The tasks go first, because only the files show that this work is unfinished.
+                // Remove the files last, so that the next start retries an interrupted cleanup.
                 self.remove_tasks().await;
                 if let Err(error) = self.context.storage.root.clear_swarm() {
                     tracing::error!(%error, "failed to remove the files left by the interrupted command");

@@ -62,7 +62,7 @@ fn keeps_its_tasks(node: &mut Node) -> Result<()> {
     node.unlock(&key).map(drop)
 }
 
-/// Requires that the task leaves the manager at `index`, and returns its new holders.
+/// Checks that the task moves off the manager at `index`. Returns the managers that now run it.
 fn moves_without_running_twice(group: &Managers, index: usize) -> Result<Vec<usize>> {
     holds_for("the task runs at most once", REPLACEMENT, || {
         ensure!(holders(group).len() <= 1, "{:?}", holders(group));
