@@ -522,6 +522,15 @@ fn differences(route: &str, path: &str, recorded: &Value, current: &Value) -> Ve
     };
     match (recorded, current) {
         _ if recorded == current || LIVE_FIELDS.iter().any(is_live) => Vec::new(),
+        (Value::Array(old), Value::Array(new))
+            if path == ".skipped"
+                && old
+                    .iter()
+                    .map(without_reasons)
+                    .eq(new.iter().map(without_reasons)) =>
+        {
+            Vec::new()
+        }
         (Value::Object(fields), Value::Object(_)) => fields
             .iter()
             .flat_map(|(name, value)| {
@@ -540,6 +549,25 @@ fn differences(route: &str, path: &str, recorded: &Value, current: &Value) -> Ve
         }
         _ => vec![format!("{route} {path}: {recorded} became {current}")],
     }
+}
+
+/// Returns a line about a skipped task, without the scheduler's reasons. The reasons depend on the
+/// current state of the nodes. After a manager starts, each node is unavailable until it
+/// reconnects.
+fn without_reasons(line: &Value) -> Option<&str> {
+    line.as_str()?.split_inclusive("no suitable node").next()
+}
+
+#[test]
+fn only_the_schedulers_reasons_may_change_for_a_skipped_task() {
+    let recorded = json!({"skipped": ["task a can't start: no suitable node (one)"]});
+    let count = |lines| differences("/", "", &recorded, &json!({"skipped": lines})).len();
+    let line = |task| format!("task {task} can't start: no suitable node (two)");
+    assert_eq!(count(json!([])), 1);
+    assert_eq!(count(json!([line("b")])), 1);
+    assert_eq!(count(json!([line("a"), line("b")])), 1);
+    assert_eq!(count(json!(["task a can't start: "])), 1);
+    assert_eq!(count(json!([line("a")])), 0);
 }
 
 #[test]
