@@ -37,6 +37,9 @@ pub(crate) struct Meta {
     /// PIDs and start times are only valid within one boot.
     pub(crate) boot_id: String,
     pub(crate) notes: Vec<String>,
+    /// The stop grace period. Shims from before 0.6.0 don't record it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) grace_ms: Option<u64>,
 }
 
 /// Exit status of a task, written once.
@@ -280,6 +283,7 @@ mod tests {
             pid_start: 5_000_000_001,
             boot_id: "11111111-2222-3333-4444-555555555555".to_owned(),
             notes: vec!["a note".to_owned()],
+            grace_ms: None,
         };
         assert_eq!(serde_json::to_string(&meta).unwrap(), golden);
         assert_eq!(serde_json::from_str::<Meta>(golden).unwrap(), meta);

@@ -119,6 +119,11 @@ impl RunningTask {
         &self.connection.task.meta.notes
     }
 
+    /// Returns the task's stop grace period, if its shim recorded it.
+    pub fn grace(&self) -> Option<Duration> {
+        self.meta().grace_ms.map(Duration::from_millis)
+    }
+
     /// Waits until the task exits. May be called repeatedly, even after the exit. Cancel-safe.
     pub async fn wait(&self) -> Exit {
         self.connection.task.wait().await.into()

@@ -144,6 +144,7 @@ impl Shim {
             pid_start: start_time(pid)?,
             boot_id: records::boot_id().ok()?,
             notes: Vec::new(),
+            grace_ms: None,
         })
     }
 }

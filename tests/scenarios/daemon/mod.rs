@@ -3,6 +3,7 @@
 mod alerts;
 mod cli;
 mod dry_run;
+mod leave;
 pub(crate) mod monitoring;
 mod permissions;
 mod process;

@@ -136,7 +136,8 @@ impl Fencing {
                 }
                 tracing::warn!(task = %id, "stopping a task that the managers have replaced or removed");
                 if native.contains_key(&id) {
-                    let request = tokio::spawn(stop_native(Arc::clone(&native), id.clone()));
+                    let (native, task) = (Arc::clone(&native), id.clone());
+                    let request = tokio::spawn(async move { native[&task].stop(&task).await });
                     self.stopping.insert(id, request);
                 } else if let Some((docker, container)) =
                     docker.clone().zip(self.containers.get(&id).cloned())
@@ -212,14 +213,5 @@ impl Fencing {
         let (channel, response) = outcome.ok()?;
         self.channel = Some(channel);
         Some(response)
-    }
-}
-
-/// Stops a native task and waits for it to exit. Returns early if its shim can't be reached.
-async fn stop_native(tasks: Arc<BTreeMap<String, Found>>, id: String) {
-    if let Some(Found::Running(execution)) = tasks.get(&id)
-        && execution.stop().await.is_ok()
-    {
-        execution.wait().await;
     }
 }

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use futures::future::join_all;
 use tokio::time::Instant;
 use waxseal_agent::forget_held_values;
 use waxseal_api::{ClusterError, LeaveMode};
@@ -248,20 +249,14 @@ impl Daemon {
         Ok(())
     }
 
-    /// Removes the tasks of a node that isn't running.
+    /// Stops and removes the tasks of a node that isn't running. Each task gets its grace period.
     pub(super) async fn remove_tasks(&self) {
+        let tasks = self.adopt_tasks().await.unwrap_or_default();
+        join_all(tasks.iter().map(|(id, found)| found.stop(id))).await;
         self.context.identities.clear();
         forget_held_values(&self.context.identities);
-        let executor = &self.context.executor;
-        let tasks = match executor.adopt().await {
-            Ok(tasks) => tasks,
-            Err(error) => {
-                return tracing::warn!(%error, "failed to list this node's tasks, so they were not removed");
-            }
-        };
-        for (id, found) in tasks {
-            drop(found);
-            if let Err(error) = executor.remove(&id).await {
+        for id in tasks.into_keys() {
+            if let Err(error) = self.context.executor.remove(&id).await {
                 tracing::warn!(task = %id, %error, "failed to remove a task");
             }
         }

@@ -106,6 +106,7 @@ impl Server {
             pid_start: start_time(started.main).unwrap_or_default(),
             boot_id: records::boot_id()?,
             notes: started.notes,
+            grace_ms: Some(launch.grace_ms),
         };
         let socket = device_and_inode(control::SOCKET)?;
         records::write_meta(Path::new("."), &meta)?;

@@ -81,6 +81,7 @@ async fn a_task_is_killed_after_its_grace_period(_: Setting) {
     });
     let running = host.launch(own).await;
     host.log_has("t2", "up").await;
+    assert_eq!(running.grace(), Some(Duration::from_hours(1)));
     running.stop(None, None).await.unwrap();
     running
         .stop(None, Some(Duration::from_millis(50)))

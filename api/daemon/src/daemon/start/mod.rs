@@ -69,12 +69,15 @@ impl Daemon {
             Ok(Some(file)) if file.phase() == Phase::Incomplete => {
                 // No caller was told that the interrupted command succeeded.
                 tracing::info!("the last init, join, or leave was interrupted; cleaning up");
+                self.release_engine();
                 // Remove the files last, so that the next start retries an interrupted cleanup.
-                self.remove_tasks().await;
-                if let Err(error) = self.context.storage.root.clear_swarm() {
+                let removed = self.stopped.run_until_cancelled(self.remove_tasks()).await;
+                if removed.is_some()
+                    && let Err(error) = self.context.storage.root.clear_swarm()
+                {
                     tracing::error!(%error, "failed to remove the files left by the interrupted command");
                 }
-                return self.release_engine();
+                return;
             }
             Ok(Some(file)) => file,
             Err(error) => return self.handle_start_error(control, &error, ""),

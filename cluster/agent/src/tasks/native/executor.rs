@@ -1,6 +1,6 @@
 //! The interface between the worker and the task executor.
 
-use std::io;
+use std::{io, time::Duration};
 
 use futures::future::BoxFuture;
 use tokio::sync::mpsc;
@@ -47,7 +47,7 @@ pub trait Executor: Send + Sync {
         None
     }
 
-    /// Deletes a task's records and logs, first stopping it if needed. Unknown IDs are ignored.
+    /// Deletes a task's records and logs, first killing it if needed. Unknown IDs are ignored.
     ///
     /// # Errors
     /// Fails if anything can't be removed.
@@ -91,6 +91,11 @@ pub trait Execution: Send + Sync {
     /// # Errors
     /// Fails if the task's shim is unreachable.
     fn stop(&self) -> BoxFuture<'_, io::Result<()>>;
+
+    /// Returns the task's stop grace period, if it was recorded.
+    fn grace(&self) -> Option<Duration> {
+        None
+    }
 
     /// Returns one sentence for each protection that this task lacks.
     fn notes(&self) -> &[String] {
@@ -239,6 +244,10 @@ impl Execution for RunningTask {
 
     fn stop(&self) -> BoxFuture<'_, io::Result<()>> {
         Box::pin(RunningTask::stop(self, None, None))
+    }
+
+    fn grace(&self) -> Option<Duration> {
+        RunningTask::grace(self)
     }
 
     fn notes(&self) -> &[String] {

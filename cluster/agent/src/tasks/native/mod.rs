@@ -2,5 +2,6 @@
 
 pub(crate) mod executor;
 pub(crate) mod launch;
+mod stop;
 mod task;
 pub(crate) mod worker;

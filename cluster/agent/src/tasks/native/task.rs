@@ -22,21 +22,17 @@ use crate::{
     tasks::native::{
         executor::{Execution, Found},
         launch::{SpecError, build_task_launch},
+        stop::{stop_and_wait, stop_timeout},
     },
 };
 
 /// Interval between attempts after a local failure.
-const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+pub(super) const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Number of attempts to delete a task's records when the node leaves its cluster.
 const LEAVE_ATTEMPTS: u32 = 5;
-/// How long to wait past the grace period when the node leaves its cluster. SIGKILL has been sent
-/// by then, but a process that is stuck in the kernel may never exit.
-const LEAVE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Default grace period, matching Docker Engine.
 const DEFAULT_GRACE: Duration = Duration::from_secs(10);
-/// Grace period assumed for an adopted task whose real grace period is known only to its shim.
-const UNKNOWN_GRACE: Duration = Duration::from_mins(2);
 
 /// Whether the manager still assigns a task to this node, and with which desired state.
 #[derive(Clone)]
@@ -284,26 +280,24 @@ impl TaskDriver {
         let exit = match ended_by_itself {
             Some(exit) => exit,
             None => tokio::select! {
-                exit = execution.wait() => exit,
-                never = stop_with_retries(execution, &self.task.id) => match never {},
+                exit = stop_and_wait(execution, &self.task.id) => exit,
                 // Stop waiting. `remove` kills any remaining processes and reports any failure.
-                () = self.leave_deadline() => return,
+                () = self.leave_deadline(execution) => return,
             },
         };
         self.report_exit(pid, &exit, stopped);
     }
 
     /// Waits until the node is leaving and the task's grace period is over.
-    async fn leave_deadline(&self) {
+    async fn leave_deadline(&self, execution: &dyn Execution) {
         self.leaving.cancelled().await;
-        let grace = match &self.task.spec().container {
-            None => UNKNOWN_GRACE,
-            Some(container) => container
+        let from_spec = self.task.spec().container.as_ref().map(|container| {
+            container
                 .stop_grace_period
                 .and_then(|period| Duration::try_from(period).ok())
-                .unwrap_or(DEFAULT_GRACE),
-        };
-        time::sleep(grace.saturating_add(LEAVE_TIMEOUT)).await;
+                .unwrap_or(DEFAULT_GRACE)
+        });
+        time::sleep(stop_timeout(from_spec.or(execution.grace()))).await;
     }
 
     fn report_exit(&self, pid: i32, exit: &Exit, stopped: bool) {
@@ -402,14 +396,6 @@ fn not_launched(message: &'static str, error: &LaunchError) -> NotStarted {
         error: text,
         cause: ExitHealth::Unknown,
     }
-}
-
-async fn stop_with_retries(execution: &dyn Execution, task_id: &str) -> ! {
-    while let Err(error) = execution.stop().await {
-        warn!(task = task_id, %error, "failed to stop a task, retrying");
-        time::sleep(RETRY_INTERVAL).await;
-    }
-    std::future::pending().await
 }
 
 /// A guard that counts a running task in the agent's status.
