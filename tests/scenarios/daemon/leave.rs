@@ -7,7 +7,8 @@ use waxseal_tests::{Waxseal, eventually, mounts_below, scenario};
 
 const SOON: Duration = Duration::from_secs(30);
 
-/// After its stop signal, this task waits for the file `continue`, and then saves its secret.
+/// After receiving its stop signal, this task waits for a file named `continue` and then saves its
+/// secret.
 const SCRIPT: &str = "cd \"$0\"; trap 'touch stopping; until [ -e continue ]; do sleep 0.1; done; \
     cp /run/secrets/data saved; exit' TERM; touch running; while :; do sleep 0.1; done";
 
@@ -22,6 +23,8 @@ fn a_locked_manager_lets_its_tasks_finish_when_it_leaves() -> Result<()> {
         let docker = node.docker.clone();
         let leaving = thread::spawn(move || docker.ok_line("swarm leave --force"));
         appears(dir, "stopping")?;
+        let status = node.engine.get("/waxseal/v1/status")?.to_string();
+        ensure!(!status.contains("state_appeared_late"), "{status}");
         finish_task(&node, dir)?;
         leaving.join().expect("the CLI doesn't panic").map(drop)
     })
@@ -39,7 +42,8 @@ fn tasks_can_finish_if_the_daemon_restarts_during_a_leave() -> Result<()> {
         node.kill()?;
         ensure!(leaving.join().expect("the CLI doesn't panic").is_err());
         node.up()?;
-        // The daemon shuts down without waiting for the task, and the next start continues.
+        // The daemon shuts down without waiting for the task. It resumes the cleanup the next time
+        // it starts.
         node.restart()?;
         finish_task(&node, dir)?;
         node.init(&[]).map(drop)
@@ -58,7 +62,8 @@ fn start_task(node: &Waxseal, dir: &Path) -> Result<()> {
     appears(dir, "running")
 }
 
-/// Lets the task finish, and verifies that it still had its secret and that nothing is left of it.
+/// Lets the task finish. Verifies that the task could still read its secret, and that its files and
+/// mounts were removed.
 fn finish_task(node: &Waxseal, dir: &Path) -> Result<()> {
     // Give the daemon a chance to kill the task too early.
     thread::sleep(Duration::from_secs(1));

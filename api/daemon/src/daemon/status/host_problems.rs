@@ -14,7 +14,7 @@ use super::{
     missing_mount,
     view::View,
 };
-use crate::daemon::Daemon;
+use crate::{daemon::Daemon, files::node_file::Phase};
 
 impl Daemon {
     pub(super) fn host_problems(&self, view: &View) -> Vec<Problem> {
@@ -87,7 +87,10 @@ impl Daemon {
                 path.display()
             ))
         }));
-        if self.is_settled() && root.has_swarm().unwrap_or(false) {
+        // A leaving node keeps its files until its tasks have stopped.
+        let node_file = self.context.storage.node_file();
+        let is_leaving = node_file.is_ok_and(|file| file.phase() == Phase::Incomplete);
+        if self.is_settled() && !is_leaving && root.has_swarm().unwrap_or(false) {
             problems.push(Cause::StateAppearedLate.problem(format!(
                 "{} contains swarm state that appeared after the daemon started",
                 root.swarm().display()
