@@ -172,6 +172,11 @@ impl Takeover {
     pub fn is_frozen(&self) -> bool {
         !self.first_to_return.is_empty()
     }
+
+    /// Returns true if the operator has confirmed the way back on this manager's host.
+    pub fn is_returning(&self, node_id: &str) -> bool {
+        self.returning.iter().any(|it| it.node_id == node_id)
+    }
 }
 
 /// A Docker Engine version as (major, minor, patch).

@@ -4,7 +4,11 @@ use std::collections::VecDeque;
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
-use waxseal_cluster::{Change, State, decode_command, objects::command::Op, version_of};
+use waxseal_cluster::{
+    Change, State, decode_command,
+    objects::{command::Op, give_back::Step},
+    version_of,
+};
 
 /// Number of removed objects to remember. If more are removed while a request waits for a new
 /// leader, the request reports an unknown outcome.
@@ -150,6 +154,15 @@ pub(crate) fn resolve(
         Op::UpdateConfig(update) => updated(config(&update.config_id), update.expected_version),
         Op::UpdateService(update) => updated(service(&update.service_id), update.expected_version),
         Op::UpdateNode(update) => updated(node(&update.node_id), update.expected_version),
+        // A missing confirmation proves nothing, because someone may have canceled it.
+        Op::GiveBack(op)
+            if op.step() == Step::Confirm
+                && state
+                    .takeover()
+                    .is_some_and(|it| it.is_returning(&op.node_id)) =>
+        {
+            done
+        }
         _ => WriteOutcome::Unclear,
     }
 }
@@ -159,7 +172,8 @@ mod tests {
     use waxseal_cluster::{
         encode_command,
         objects::{
-            Command, CreateSecret, ObserveNodes, RemoveSecret, Secret, SecretSpec, UpdateSecret,
+            Command, CreateSecret, GiveBack, ObserveNodes, RemoveSecret, Secret, SecretSpec,
+            UpdateSecret,
         },
         timestamp,
     };
@@ -257,6 +271,33 @@ mod tests {
         let outcome = |id| outcome_with(&world, &removals, create(id), begun);
         assert_eq!(outcome("s1"), WriteOutcome::Done { version });
         assert_eq!(outcome("s2"), WriteOutcome::Unclear);
+    }
+
+    #[test]
+    fn the_state_shows_whether_a_host_confirmed_the_way_back() {
+        let mut world = World::new();
+        let now = time::OffsetDateTime::from_unix_timestamp(NOW).unwrap();
+        world.state.take_over(Vec::new(), timestamp(now)).unwrap();
+        let give_back = |step: Step, node_id: &str| {
+            Op::GiveBack(GiveBack {
+                step: step.into(),
+                node_id: node_id.into(),
+                can_start_alone: false,
+            })
+        };
+        let confirm = |node_id| give_back(Step::Confirm, node_id);
+        assert_eq!(outcome(&world, confirm("m1")), WriteOutcome::Unclear);
+        world.run(confirm("m1"));
+        assert_eq!(outcome(&world, confirm("w1")), WriteOutcome::Unclear);
+        let cancel = give_back(Step::Cancel, "m1");
+        assert_eq!(outcome(&world, cancel.clone()), WriteOutcome::Unclear);
+        let version = world.state.version();
+        assert_eq!(
+            outcome(&world, confirm("m1")),
+            WriteOutcome::Done { version }
+        );
+        world.run(cancel);
+        assert_eq!(outcome(&world, confirm("m1")), WriteOutcome::Unclear);
     }
 
     #[test]

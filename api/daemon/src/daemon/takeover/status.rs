@@ -98,7 +98,7 @@ pub(super) fn member_nodes(state: &State, own_id: &str, goes_back: bool) -> Vec<
 /// Returns the status on a manager whose state has a record of the takeover.
 pub(super) fn of_manager(state: &State, own_id: &str, is_moving: bool) -> Option<TakeoverStatus> {
     let takeover = state.takeover()?;
-    let goes_back = takeover.returning.iter().any(|it| it.node_id == own_id);
+    let goes_back = takeover.is_returning(own_id);
     let is_moving = is_moving || state.nodes().any(|node| awaits_own_engine(node));
     let phase = match (takeover.is_frozen(), goes_back, is_moving) {
         (true, _, _) => Phase::BackSwitching,
